@@ -1,4 +1,4 @@
-//! What a journal is made of: transactions that each end with a header.
+//! The structures of a journal, which is a sequence of transactions that each end with a header.
 //!
 //! ```text
 //!   │ descriptor, copies of blocks │ descriptor, copies │ revokes │ header │ next transaction ...
@@ -12,25 +12,25 @@ use crate::header::{HEADER_BYTES, Kind};
 use crate::record::{Value, record};
 
 record! {
-    /// The end of a transaction: all before it is there.
+    /// The header that commits a transaction. Everything before it has been written.
     LogHeader, 120 {
-        /// Number of the transaction.
+        /// The transaction's sequence number.
         sequence: u64 = 24 "lh_sequence";
-        /// Why it was written: [`CLEAN`] and others.
+        /// Why the header was written: [`CLEAN`] and other flags.
         flags: u32 = 32 "lh_flags";
-        /// Block of the journal where a replay begins.
+        /// The position in the journal at which a replay starts.
         tail: u32 = 36 "lh_tail";
-        /// Block of the journal that this is.
+        /// This header's position in the journal.
         blkno: u32 = 40 "lh_blkno";
-        /// CRC-32 up to here, with this field as 0.
+        /// The CRC-32 of the header up to and including this field, which counts as 0.
         hash: u32 = 44 "lh_hash";
-        /// CRC-32C of all behind it, not inverted; 0 where an older kernel wrote it.
+        /// The CRC-32C of the rest of the block, without the final inversion. 0 if an older kernel wrote the header.
         crc: u32 = 48 "lh_crc";
-        /// When it was written.
+        /// The nanoseconds of the time of writing.
         nanoseconds: u32 = 52 "lh_nsec";
-        /// When it was written.
+        /// The seconds of the time of writing.
         seconds: i64 = 56 "lh_sec";
-        /// Block of the file system that this is.
+        /// This header's block number in the file system.
         addr: u64 = 64 "lh_addr";
         /// The journal's inode.
         journal: u64 = 72 "lh_jinode";
@@ -38,11 +38,11 @@ record! {
         statfs: u64 = 80 "lh_statfs_addr";
         /// The node's `quota_change`.
         quota: u64 = 88 "lh_quota_addr";
-        /// What the node changed and `statfs` does not have yet.
+        /// The node's change to the total block count that `statfs` does not include yet.
         local_total: i64 = 96 "lh_local_total";
-        /// The same of free blocks.
+        /// The node's unmerged change to the free block count.
         local_free: i64 = 104 "lh_local_free";
-        /// The same of inodes.
+        /// The node's unmerged change to the inode count.
         local_dinodes: i64 = 112 "lh_local_dinodes";
     }
 }
@@ -55,9 +55,9 @@ pub const NORMAL: u32 = 2;
 pub const SYNC: u32 = 4;
 /// `GFS2_LOG_HEAD_FLUSH_SHUTDOWN`.
 pub const SHUTDOWN: u32 = 8;
-/// `GFS2_LOG_HEAD_RECOVERY`: who replayed the journal wrote it.
+/// `GFS2_LOG_HEAD_RECOVERY`: the header was written by a replay.
 pub const RECOVERY: u32 = 0x20;
-/// `GFS2_LOG_HEAD_USERSPACE`: no kernel wrote it.
+/// `GFS2_LOG_HEAD_USERSPACE`: the header was not written by a kernel.
 pub const USERSPACE: u32 = 0x8000_0000;
 
 impl LogHeader {
@@ -67,7 +67,7 @@ impl LogHeader {
         (crc32(&first), !crc32c::crc32c(block.get(52..).unwrap_or_default()))
     }
 
-    /// Makes all of `block` this header, with its sums.
+    /// Overwrites all of `block` with this header and its checksums.
     pub fn seal(&self, block: &mut [u8]) {
         block.fill(0);
         Kind::LogHeader.begin(block);
@@ -77,7 +77,7 @@ impl LogHeader {
         crc.write(block, 48);
     }
 
-    /// What is wrong with the header in `block`: block `at` of the file system, and `blkno` of a journal with so many blocks.
+    /// Checks the header in `block`, which is block `at` of the file system and position `blkno` in a journal of `blocks` blocks.
     pub fn check(&self, at: u64, block: &[u8], blkno: u32, blocks: u32) -> Faults {
         let mut faults = Kind::LogHeader.check(at, block);
         let (hash, crc) = LogHeader::sums(block);
@@ -92,31 +92,32 @@ impl LogHeader {
 }
 
 record! {
-    /// Says what the blocks behind it are.
+    /// Describes the blocks that follow it in the journal.
     Descriptor, 72 {
         /// One of [`METADATA`], [`REVOKES`] and [`CONTENT`].
         kind: u32 = 24 "ld_type";
-        /// Blocks up to the next descriptor or header, itself among them.
+        /// The number of blocks up to the next descriptor or header, including this one.
         length: u32 = 28 "ld_length";
-        /// How many entries it has.
+        /// The number of entries.
         count: u32 = 32 "ld_data1";
     }
 }
 
-/// Copies of metadata; an entry is the block that each is for.
+/// Copies of metadata blocks. Each entry is a copy's target address.
 pub const METADATA: u32 = 300;
-/// Blocks of which no older copy counts.
+/// Blocks whose older copies must not be replayed.
 pub const REVOKES: u32 = 301;
-/// Copies of content; an entry is the block, and whether its first word was the magic number and is left out.
+/// Copies of data blocks. Each entry is a target address and an escape flag, which means that the copy's first word was the magic
+/// number and is omitted.
 pub const CONTENT: u32 = 302;
 
 impl Descriptor {
-    /// Entries that fit behind a descriptor of this kind.
+    /// The number of entries that fit in a descriptor block of this kind.
     pub fn entries_max(kind: u32, geometry: Geometry) -> usize {
         (geometry.block_bytes - Descriptor::BYTES) / if kind == CONTENT { 16 } else { 8 }
     }
 
-    /// Revokes that fit into each further block.
+    /// The number of revokes that fit in each continuation block.
     pub fn more_revokes(geometry: Geometry) -> usize {
         (geometry.block_bytes - HEADER_BYTES) / 8
     }
@@ -126,7 +127,7 @@ impl Descriptor {
         Value::read(block, Descriptor::BYTES + index * if self.kind == CONTENT { 16 } else { 8 })
     }
 
-    /// Whether the first word of that copy was the magic number.
+    /// Whether the first word of copy `index` was the magic number.
     pub fn is_escaped(&self, block: &[u8], index: usize) -> bool {
         self.kind == CONTENT && u64::read(block, Descriptor::BYTES + index * 16 + 8) != 0
     }

@@ -1,17 +1,17 @@
-//! Structures of big-endian numbers, each with the names and places of its fields.
+//! Fixed-layout structures of big-endian numbers, with the names and offsets of their fields.
 
 /// A field of a structure, as the kernel's headers and gfs2_edit name it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Field {
-    /// Its name.
+    /// The field's name.
     pub name: &'static str,
-    /// Its first byte in the structure.
+    /// The byte offset in the structure.
     pub at: usize,
-    /// Its length.
+    /// The length in bytes.
     pub bytes: usize,
 }
 
-/// What a field may be. What lies outside of the bytes reads as 0, and is not written.
+/// The type of a field. A field that lies outside the buffer reads as 0, and is not written.
 pub(crate) trait Value: Copy {
     const BYTES: usize;
     fn read(bytes: &[u8], at: usize) -> Self;
@@ -52,7 +52,7 @@ macro_rules! numbers {
 
 numbers!(u8, u16, u32, u64, i64);
 
-/// Which inode: the number that no other inode ever had, and the block of its dinode.
+/// Identifies an inode by its unique formal number and the block of its dinode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Inum {
     /// `no_formal_ino`.
@@ -75,7 +75,7 @@ impl Value for Inum {
     }
 }
 
-/// Makes a structure of fields: `name: type = place "name in the kernel's headers"`.
+/// Defines a structure. Each field is written as `name: type = offset "name in the kernel's headers"`.
 macro_rules! record {
     ($(#[$doc:meta])* $name:ident, $len:literal {
         $($(#[$about:meta])* $field:ident: $kind:ty = $at:literal $label:literal;)*
@@ -87,23 +87,23 @@ macro_rules! record {
         }
 
         impl $name {
-            /// Bytes of it on a disk.
+            /// The size on disk in bytes.
             pub const BYTES: usize = $len;
 
-            /// Its fields.
+            /// The names, offsets and sizes of the fields.
             pub const FIELDS: &'static [$crate::Field] = &[$($crate::Field {
                 name: $label,
                 at: $at,
                 bytes: <$kind as $crate::record::Value>::BYTES,
             }),*];
 
-            /// Reads it from the beginning of `bytes`; what is missing there counts as 0.
+            /// Reads the structure from the start of `bytes`. Missing fields read as 0.
             #[inline]
             pub fn read(bytes: &[u8]) -> Self {
                 Self { $($field: $crate::record::Value::read(bytes, $at)),* }
             }
 
-            /// Writes it to the beginning of `bytes`, and leaves alone what no field has.
+            /// Writes the structure to the start of `bytes`, and preserves the bytes that no field covers.
             pub fn write(&self, bytes: &mut [u8]) {
                 $($crate::record::Value::write(self.$field, bytes, $at);)*
             }

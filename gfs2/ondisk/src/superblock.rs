@@ -5,48 +5,48 @@ use crate::geometry::Geometry;
 use crate::header::Kind;
 use crate::record::{Inum, record};
 
-/// Where it is, whatever the size of a block.
+/// The superblock's byte offset, for any block size.
 pub const SUPERBLOCK_AT: u64 = 65536;
 /// The older format.
 pub const FORMAT_OLD: u32 = 1801;
-/// The format that has attributes named `trusted.`.
+/// The format that supports `trusted.` attributes.
 pub const FORMAT_XATTR: u32 = 1802;
 /// `GFS2_FORMAT_MULTI`.
 pub const MULTIHOST_FORMAT: u32 = 1900;
-/// How nodes agree; those that begin with `fsck_` stand there while, or after, a check was cut off.
+/// The valid lock protocols. While a check runs, or after it was interrupted, the name starts with `fsck_` instead.
 pub const LOCK_PROTOCOLS: [&str; 2] = ["lock_nolock", "lock_dlm"];
 
 record! {
-    /// What a file system says of itself.
+    /// The superblock, which describes the file system as a whole.
     Superblock, 352 {
         /// [`FORMAT_OLD`] or [`FORMAT_XATTR`].
         format: u32 = 24 "sb_fs_format";
-        /// [`MULTIHOST_FORMAT`].
+        /// Must be [`MULTIHOST_FORMAT`].
         multihost_format: u32 = 28 "sb_multihost_format";
-        /// Bytes of a block.
+        /// The block size in bytes.
         block_bytes: u32 = 36 "sb_bsize";
-        /// The same as a power of two.
+        /// The base-2 logarithm of the block size.
         block_shift: u32 = 40 "sb_bsize_shift";
-        /// The directory of what the file system keeps for itself.
+        /// The master directory, which holds the system files.
         master: Inum = 48 "sb_master_dir";
-        /// The directory that users see.
+        /// The root directory that users see.
         root: Inum = 80 "sb_root_dir";
-        /// How nodes agree: see [`text`].
+        /// The lock protocol. Decode it with [`text`].
         lock_protocol: [u8; 64] = 96 "sb_lockproto";
-        /// The cluster and the name of the file system in it: see [`text`].
+        /// The names of the cluster and of the file system. Decode it with [`text`].
         lock_table: [u8; 64] = 160 "sb_locktable";
-        /// What names this file system.
+        /// The file system's UUID.
         uuid: [u8; 16] = 256 "sb_uuid";
     }
 }
 
-/// The words of a field that ends with its first 0.
+/// Decodes a NUL-terminated text field.
 pub fn text(field: &[u8; 64]) -> String {
     let end = field.iter().position(|byte| *byte == 0).unwrap_or(field.len());
     String::from_utf8_lossy(&field[..end]).into_owned()
 }
 
-/// Whether a field has printable text, and zeroes behind it.
+/// Whether a field contains printable text followed only by zeroes.
 fn is_text(field: &[u8; 64]) -> bool {
     let end = field.iter().position(|byte| *byte == 0).unwrap_or(field.len());
     let is_printable = field[..end].iter().all(|byte| (0x20..0x7f).contains(byte));
@@ -54,17 +54,17 @@ fn is_text(field: &[u8; 64]) -> bool {
 }
 
 impl Superblock {
-    /// The sizes that follow from it, if it has a possible size of a block.
+    /// The geometry, or `None` if the block size is invalid.
     pub fn geometry(&self) -> Option<Geometry> {
         Geometry::new(self.block_bytes)
     }
 
-    /// The block that it is in.
+    /// The block that contains the superblock.
     pub fn block(&self) -> u64 {
         SUPERBLOCK_AT / u64::from(self.block_bytes.max(1))
     }
 
-    /// What is wrong with it; `bytes` are those that it was read from, `blocks` how many the device has.
+    /// Checks the superblock that was read from `bytes`. `blocks` is the size of the device in blocks.
     pub fn check(&self, bytes: &[u8], blocks: u64) -> Faults {
         let at = self.block();
         let mut faults = Kind::Superblock.check(at, bytes);

@@ -1,11 +1,11 @@
-//! What the files of the master directory contain.
+//! The records in the system files of the master directory.
 
 use crate::record::record;
 
 record! {
-    /// Inode numbers that one node may give out (`inum_rangeN`).
+    /// The inode numbers that one node may assign (`inum_rangeN`).
     InumRange, 16 {
-        /// The next one.
+        /// The next number.
         start: u64 = 0 "ir_start";
         /// How many are left.
         length: u64 = 8 "ir_length";
@@ -13,19 +13,19 @@ record! {
 }
 
 record! {
-    /// Blocks of the file system (`statfs`), or what one node changed of them (`statfs_changeN`).
+    /// The file system's totals (`statfs`), or one node's changes to them (`statfs_changeN`).
     StatfsChange, 24 {
-        /// All that files can have.
+        /// The number of data blocks.
         total: i64 = 0 "sc_total";
-        /// Those that nobody has.
+        /// The number of free blocks.
         free: i64 = 8 "sc_free";
-        /// Inodes.
+        /// The number of inodes.
         dinodes: i64 = 16 "sc_dinodes";
     }
 }
 
 impl StatfsChange {
-    /// Both together.
+    /// The field-by-field sum.
     #[must_use]
     pub fn plus(self, other: StatfsChange) -> StatfsChange {
         StatfsChange {
@@ -37,40 +37,40 @@ impl StatfsChange {
 }
 
 record! {
-    /// Blocks that a user or a group has and may have (`quota`): a record for each, at twice its number, plus one for a group.
+    /// The usage and limits of a user or group, in blocks (`quota`). A record's index is twice the ID, plus one for a group.
     Quota, 88 {
-        /// No more than this; 0 for no limit.
+        /// The hard limit, or 0 for none.
         limit: u64 = 0 "qu_limit";
-        /// A word of warning from here on; 0 for none.
+        /// The warning level, or 0 for none.
         warn: u64 = 8 "qu_warn";
-        /// Those that it has.
+        /// The current usage.
         value: i64 = 16 "qu_value";
     }
 }
 
 record! {
-    /// What one node changed of a quota (`quota_changeN`).
+    /// One node's change to a quota (`quota_changeN`).
     QuotaChange, 16 {
-        /// Blocks.
+        /// The change in blocks.
         change: i64 = 0 "qc_change";
         /// 1 for a user, 0 for a group.
         flags: u32 = 8 "qc_flags";
-        /// Its number.
+        /// The user or group ID.
         id: u32 = 12 "qc_id";
     }
 }
 
-/// Whose blocks are counted.
+/// A user or group to which blocks are charged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Owner {
-    /// The user of that number.
+    /// A user ID.
     User(u32),
-    /// The group of that number.
+    /// A group ID.
     Group(u32),
 }
 
 impl Owner {
-    /// The first byte of its record in `quota`.
+    /// The byte offset of the owner's record in `quota`.
     pub fn place(self) -> u64 {
         let number = match self {
             Owner::User(id) => 2 * u64::from(id),
@@ -81,12 +81,12 @@ impl Owner {
 }
 
 impl QuotaChange {
-    /// Of whom it is.
+    /// The owner that the change applies to.
     pub fn owner(&self) -> Owner {
         if self.flags & 1 == 1 { Owner::User(self.id) } else { Owner::Group(self.id) }
     }
 
-    /// So many blocks of that owner.
+    /// A change of `change` blocks for `owner`.
     pub fn of(owner: Owner, change: i64) -> Self {
         match owner {
             Owner::User(id) => QuotaChange { change, flags: 1, id },

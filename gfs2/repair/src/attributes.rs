@@ -1,4 +1,4 @@
-//! The extended attributes of an inode: what is whole of them stays.
+//! Repairs the extended attributes of an inode, keeping those that are intact.
 
 use gfs2_ondisk::attributes::{self, Content, Entry, VALUE_BYTES_MAX};
 use gfs2_ondisk::{Dinode, FORMAT_OLD, FORMAT_XATTR, Fault, Flags, HEADER_BYTES, Kind};
@@ -12,7 +12,7 @@ impl Run<'_> {
         let mut is_indirect =
             first != 0 && self.is_inside(first) && resembles(Kind::Indirect, &self.store.block(first)?);
         if is_indirect {
-            // The pointers of a file's content are no attributes.
+            // Make sure that the block points to attributes, and not to file data.
             let block = self.store.block(first)?;
             let next = crate::run::pointers(&block[HEADER_BYTES..]).next().unwrap_or(0);
             is_indirect = dinode.has(Flags::EA_INDIRECT)
@@ -118,7 +118,7 @@ impl Run<'_> {
         self.take(walk, from, at, is_changed.then_some(&new))
     }
 
-    /// Takes the blocks of a value, if all of it is there.
+    /// Claims the blocks of a value, if the value is complete.
     fn value(&mut self, walk: &mut Walk, at: u64, entry: &Entry<'_>) -> Done<Result<Vec<u64>, Fault>> {
         let (length, count) = (u64::from(entry.attribute.value_len), entry.blocks().count() as u64);
         let needed = length.div_ceil(self.geometry.headed_bytes());

@@ -1,4 +1,4 @@
-//! The groups' headers and bitmaps, by what stays in use.
+//! Rewrites the groups' headers and bitmaps from the blocks that remain in use.
 
 use gfs2_ondisk::group::{self, Group, Index, State, TRIMMED};
 use gfs2_ondisk::{Disk, Fault, Kind, StatfsChange};
@@ -10,7 +10,7 @@ use crate::run::{Done, Run, differences, fault, resembles};
 
 const FLAGS_KNOWN: u32 = 0x1f;
 
-/// The first block whose state is wrong, with how many there are.
+/// A fault for the first block with a wrong state, which also counts the others.
 fn wrong_states(Part { index, found, kept, .. }: &Part) -> Option<Fault> {
     let bytes = (0u32..).zip(found.iter().zip(kept)).filter(|(_, (found, kept))| found != kept);
     let places = bytes.flat_map(|(byte, _)| byte * 4..(byte * 4 + 4).min(index.data));
@@ -33,7 +33,7 @@ fn wrong_states(Part { index, found, kept, .. }: &Part) -> Option<Fault> {
 
 impl Run<'_> {
     pub fn mend_bitmaps(&mut self) -> Done {
-        // Nothing points to a block any more when that becomes free.
+        // Flush first, so that nothing on the disk points to a block when it becomes free.
         self.store.flush()?;
         for number in 0..self.map.parts.len() {
             self.progress(Pass::Bitmaps, number, self.map.parts.len());
@@ -44,7 +44,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// What the header of a group has to say, where it says `old`.
+    /// The correct header of a group whose current header is `old`.
     fn header(&self, number: usize, old: &Group) -> Group {
         let Part { index, generation, kept, .. } = &self.map.parts[number];
         let [free, _, _, dinodes] = group::count(kept, index.data);

@@ -1,4 +1,4 @@
-//! Counts that follow from everything else: links, the next inode numbers, the totals.
+//! Repairs the counts that derive from everything else: link counts, the next inode numbers and the statfs totals.
 
 use std::collections::HashMap;
 
@@ -21,7 +21,7 @@ impl Run<'_> {
         let mut after = 0;
         while let Some((at, known)) = self.next_inode(after) {
             after = at;
-            // One that is still lost keeps a link, or the next run would free it.
+            // An inode that is still lost keeps one link, or the next run would free it.
             let links = if known.kind == Type::Directory {
                 2 + below.get(&at).unwrap_or(&0)
             } else {
@@ -36,7 +36,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Numbers that are still to be given out are above all that were, and no two nodes have the same ones.
+    /// Ensures that the inode numbers still to be assigned are unused, and that no two nodes' ranges overlap.
     pub fn mend_numbers(&mut self, own: &Own) -> Done {
         let Some(inum) = own.inum else { return Ok(()) };
         let numbered = self.inodes.values().filter(|known| known.formal != known.generation);

@@ -1,4 +1,4 @@
-//! Reads a directory, however damaged: all names that can be made out, and what is wrong.
+//! Reads a directory, however corrupt, and returns all recoverable entries and the faults.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -8,9 +8,9 @@ use gfs2_ondisk::{Dinode, Fault, Flags, HEADER_BYTES, HEIGHT_MAX, Inum, Kind, Le
 use crate::inode::Inode;
 use crate::run::{Done, Run, fault, pointers, resembles};
 
-/// Bits of a hash that a table looks at, at most.
+/// The maximum number of hash bits that index a table.
 pub const DEPTH_MAX: u16 = 17;
-/// Faults of one directory that are told; one repair ends all of them.
+/// The maximum number of faults reported per directory. One repair fixes all of them.
 const FAULTS_MAX: usize = 20;
 
 #[derive(Clone, Debug)]
@@ -18,9 +18,9 @@ pub struct Name {
     pub name: Vec<u8>,
     pub inum: Inum,
     pub kind: u16,
-    /// The block that it is in; 0 for a new one.
+    /// The block that holds the entry, or 0 for a new entry.
     pub home: u64,
-    /// No chain led to it: it may be one that was removed.
+    /// No record chain led to the entry, so it may be one that was removed.
     pub is_salvaged: bool,
 }
 
@@ -28,14 +28,14 @@ pub struct Directory {
     pub dinode: Dinode,
     pub block: Vec<u8>,
     pub names: Vec<Name>,
-    /// Those of its table and its leaves.
+    /// The blocks of the hash table and the leaves.
     pub blocks: Vec<u64>,
-    /// Each leaf, the bits that its hashes begin with, and how many these are.
+    /// Each leaf with its hash prefix and the number of bits in that prefix.
     pub leaves: Vec<(u64, u32, u16)>,
     pub faults: Vec<Fault>,
-    /// Blocks whose names are to be written again.
+    /// Blocks whose entries must be rewritten.
     pub dirty: BTreeSet<u64>,
-    /// It has to be built anew.
+    /// The directory must be rebuilt.
     pub is_broken: bool,
 }
 
@@ -43,7 +43,8 @@ pub fn prefix(hash: u32, bits: u16) -> u32 {
     hash.checked_shr(32 - u32::from(bits)).unwrap_or(0)
 }
 
-/// The name that the record at byte `at` has the hash of. With `tries_all` its length is not believed.
+/// The name that matches the hash in the record at byte `at`. With `tries_all`, tries every length instead of trusting the
+/// record's.
 fn hashed_name(block: &[u8], at: usize, tries_all: bool) -> Option<&[u8]> {
     let dirent = Dirent::read(&block[at..]);
     let rest = block.get(at + Dirent::BYTES..).filter(|_| dirent.inum.addr != 0)?;
@@ -55,7 +56,7 @@ fn hashed_name(block: &[u8], at: usize, tries_all: bool) -> Option<&[u8]> {
     names.find(|name| dirents::hash(name) == dirent.hash)
 }
 
-/// Records from byte `from` on whose hashes fit their names; with `follows`, lengths of records that can be right are believed.
+/// Finds records from byte `from` on whose hashes match their names. With `follows`, trusts plausible record lengths.
 fn salvage(block: &[u8], from: usize, doubted: Option<usize>, follows: bool) -> Vec<(usize, &[u8])> {
     let (mut found, mut at) = (Vec::new(), from);
     while at + Dirent::BYTES < block.len() {
@@ -104,7 +105,8 @@ impl Directory {
         self.note(self.at(), wrong);
     }
 
-    /// Takes the names of block `home` from byte `start` on, where `expected` are said to be; how many there are.
+    /// Collects the entries of block `home` from byte `start` on, and returns their number. `expected` is the count that the
+    /// block claims.
     pub fn records(&mut self, home: u64, block: &[u8], start: usize, expected: usize) -> usize {
         let (mut chained, mut next, mut doubted) = (Vec::new(), start, None);
         for entry in dirents::entries(home, block, start) {
@@ -176,7 +178,7 @@ impl Directory {
 }
 
 impl Run<'_> {
-    /// The directory at `at`, if there is one, whether the survey has been there or not.
+    /// Reads the directory at `at`, if there is one, whether or not the survey has visited it.
     pub fn peek_directory(&mut self, at: u64) -> Done<Option<Directory>> {
         let formal = if self.is_inside(at) { Dinode::read(&self.store.block(at)?).inum.formal } else { 0 };
         let inode = self.inode_at(at, Some((formal, Type::Directory as u16)))?;
@@ -225,7 +227,7 @@ impl Run<'_> {
         Ok(directory)
     }
 
-    /// Takes the names of a leaf that no table names.
+    /// Collects the entries of a leaf that no hash table points to.
     pub fn stray(&mut self, directory: &mut Directory, leaf: u64) -> Done {
         let block = self.store.block(leaf)?;
         let before = directory.names.len();
@@ -234,7 +236,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// The pointers of a table; where it is not what its inode says, all that may be some.
+    /// The pointers of a hash table. If the table does not match its inode, returns everything that could be a pointer.
     fn table(&mut self, directory: &mut Directory) -> Done<Vec<u64>> {
         let (at, dinode) = (directory.at(), directory.dinode);
         for wrong in dinode.check_shape(at, &directory.block, self.geometry).list() {
@@ -279,7 +281,7 @@ impl Run<'_> {
         Ok(table)
     }
 
-    /// Takes the leaf at `at`, which block `from` names, and which stands for so many places of the table.
+    /// Reads the leaf at `at`, which block `from` points to and which covers `count` table slots from `place` on.
     fn leaf(
         &mut self,
         directory: &mut Directory,

@@ -1,6 +1,6 @@
-//! Where the resource groups are: by the index, by their headers, and where both are gone by their neighbours.
+//! Locates the resource groups from the rindex and their headers or, if both are lost, from their neighbours.
 //!
-//! A place that was guessed counts only if nothing that the survey finds names a block of its header.
+//! A guessed location is accepted only if nothing that the survey finds points into the group's header blocks.
 
 use std::collections::BTreeMap;
 
@@ -11,17 +11,17 @@ use crate::map::Part;
 use crate::run::{Done, Run, fault, resembles};
 use crate::{Failure, Pass};
 
-/// Blocks between two groups that may just be left over.
+/// A gap of fewer blocks between two groups may be just padding.
 const SLACK: u64 = 64;
-/// Bytes of a group at most, with some room for its alignment.
+/// The maximum size of a group in bytes, with some allowance for alignment.
 const GROUP_BYTES_MAX: u64 = 4 << 30;
-/// Memory for each inode.
+/// The memory needed per inode.
 const INODE_BYTES: u64 = 150;
 
 #[derive(Clone, Copy)]
 struct Placed {
     index: Index,
-    /// Where its header says that the next one is, if it has a whole one; its own place in the last one.
+    /// The address of the next group according to the header, if that is intact. The last group has its own address here.
     next: Option<u64>,
     is_guessed: bool,
 }
@@ -30,7 +30,7 @@ struct Placed {
 struct Layout(BTreeMap<u64, Placed>);
 
 impl Layout {
-    /// Takes a group unless it lies over another one.
+    /// Adds a group unless it overlaps another one.
     fn add(&mut self, placed: Placed) -> bool {
         let before = self.0.range(..placed.index.end()).next_back();
         let is_free = before.is_none_or(|(_, other)| other.index.end() <= placed.index.addr);
@@ -41,7 +41,7 @@ impl Layout {
         self.0.values().map(|placed| u64::from(placed.index.data)).sum()
     }
 
-    /// The distance that most of the groups have from their next ones.
+    /// The median distance between consecutive groups.
     fn stride(&self, journals: &[(u64, u64)]) -> Option<u64> {
         let plain = self.0.values().filter(|placed| journals.iter().all(|(at, _)| *at != placed.index.data0));
         let mut all: Vec<u64> = plain
@@ -58,7 +58,7 @@ fn is_whole(block: &[u8]) -> bool {
     Kind::Group.is(block) && Group::read(block).crc == Group::sum(block)
 }
 
-/// What a whole header in block `addr` says of its group; a copy of one in another place says nothing.
+/// The group that an intact header in block `addr` describes. A copy of a header at another address is ignored.
 fn described(geometry: Geometry, addr: u64, block: &[u8]) -> Option<Placed> {
     let header = is_whole(block).then(|| Group::read(block))?;
     let length = u32::try_from(header.data0.checked_sub(addr)?).ok()?;
@@ -69,7 +69,7 @@ fn described(geometry: Geometry, addr: u64, block: &[u8]) -> Option<Placed> {
     is_right.then_some(Placed { index, next: Some(addr + u64::from(header.skip)), is_guessed: false })
 }
 
-/// Blocks of header and bitmap that so many others need.
+/// The number of header and bitmap blocks that `data` data blocks need.
 fn length_for(geometry: Geometry, data: u32) -> u32 {
     1 + data.saturating_sub(geometry.bitmap_blocks(true)).div_ceil(geometry.bitmap_blocks(false))
 }
@@ -92,7 +92,7 @@ impl Run<'_> {
         Ok(described(self.geometry, addr, &self.store.block(addr)?))
     }
 
-    /// Takes a group that was found by its header, and those that it leads to.
+    /// Adds a group that was found by its header, and the groups that its `rg_skip` chain leads to.
     fn follow(&mut self, layout: &mut Layout, mut next: Option<Placed>) -> Done {
         while let Some(placed) =
             next.filter(|placed| placed.index.end() <= self.blocks && layout.add(*placed))
@@ -102,7 +102,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// The groups that the index and the headers agree on, then those that one of them knows; whether the index has them all.
+    /// Adds the groups on which the rindex and the headers agree, and then those that only one of them knows. Returns whether the
+    /// rindex lists them all.
     fn told(&mut self, entries: &[Index], layout: &mut Layout) -> Done<bool> {
         let mut others = Vec::new();
         for index in entries {
@@ -144,7 +145,7 @@ impl Run<'_> {
         Ok(is_complete && layout.0.len() == entries.len())
     }
 
-    /// Room that may have groups: where it begins and ends. `total` is how many blocks all groups have for files, if that is known.
+    /// The start and end of each gap that may contain groups. `total` is the number of data blocks in all groups, if known.
     fn gaps(&self, layout: &Layout, total: Option<u64>) -> Vec<(u64, u64)> {
         let mut gaps = Vec::new();
         let (mut end, mut next) = (self.first() + 1, None);
@@ -158,7 +159,7 @@ impl Run<'_> {
         let start = next.filter(|next| (end..self.blocks).contains(next)).unwrap_or(end);
         let lacking = total.map(|total| total.saturating_sub(layout.data()));
         if !is_last && lacking != Some(0) && self.blocks - start >= SLACK {
-            // Headers take a block in two thousand, or fewer.
+            // Headers take at most one block in two thousand.
             let most = lacking.map_or(self.blocks, |blocks| start + blocks + blocks / 500 + SLACK);
             gaps.push((start, most.min(self.blocks)));
         }
@@ -170,7 +171,7 @@ impl Run<'_> {
         let (geometry, mut from) = (self.geometry, 0);
         while let Some((start, end)) = self.gaps(layout, total).into_iter().find(|(_, end)| *end > from) {
             let start = start.max(from);
-            // Headers of an older file system may lie in between: the usual distance is tried first.
+            // Try the usual distance first, because headers of an older file system may lie in between.
             let mut found = None;
             for addr in
                 layout.stride(&[]).into_iter().flat_map(|stride| start + stride - 1..=start + stride + 1)
@@ -193,7 +194,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Where groups begin in a gap: around journals, in front of blocks of a bitmap, and at the usual distance.
+    /// Guesses where groups start in a gap: around journals, before bitmap blocks, and at the usual distance.
     fn starts(
         &mut self,
         (start, end): (u64, u64),
@@ -234,7 +235,7 @@ impl Run<'_> {
         let ends: Vec<u64> = starts.iter().skip(1).copied().chain([end]).collect();
         let mut all = Vec::new();
         for (start, end) in starts.into_iter().zip(ends) {
-            // Larger groups are told by their bitmaps.
+            // Larger groups are recognized by their bitmap blocks.
             let small = stride.filter(|stride| length_for(self.geometry, *stride as u32) == 1);
             let is_journal = journals.iter().any(|(at, _)| (start..start + SLACK).contains(at));
             let count = small

@@ -1,4 +1,4 @@
-//! Whether a block is an inode, what its fields have to say, and its repair.
+//! Recognizes inodes, determines the correct values of their fields, and repairs them.
 
 use gfs2_ondisk::group::State;
 use gfs2_ondisk::{Dinode, Flags, HEIGHT_MAX, Inum, Kind, Leaf, Owner, Type, dirents, height_for};
@@ -7,13 +7,13 @@ use crate::Pass;
 use crate::run::{Done, Run, differences, fault, resembles};
 use crate::tree::{Mode, Walk};
 
-/// Numbers and generations that leave room for more.
+/// The limit for plausible inode numbers and generations. It leaves space for further ones.
 pub const NUMBER_MAX: u64 = 1 << 62;
 pub const DIRENT_FORMAT: u32 = 1200;
 pub const RINDEX_FORMAT: u32 = 1100;
 pub const QUOTA_FORMAT: u32 = 1500;
 
-/// What is known of an inode: as it has to be, but for `links`.
+/// What is known about an inode. All values except `links` are already corrected.
 #[derive(Clone, Copy, Debug)]
 pub struct Known {
     pub formal: u64,
@@ -23,26 +23,26 @@ pub struct Known {
     pub is_system: bool,
     pub owner: (u32, u32),
     pub blocks: u64,
-    /// Of these, those of attributes.
+    /// How many of those blocks hold attributes.
     pub attribute_blocks: u32,
-    /// Names that it says it has.
+    /// The link count on disk.
     pub links: u32,
-    /// Names of it that the survey found, and that are beyond doubt.
+    /// The number of trustworthy directory entries that the survey found for it.
     pub sure: u32,
-    /// Names that stay, without `.` and `..`.
+    /// The number of entries that are kept, excluding `.` and `..`.
     pub names: u32,
-    /// Of a directory: the one that it is in, and the hash of its name there.
+    /// For a directory: its parent, and the hash of its name there.
     pub parent: (u64, u32),
-    /// Of a directory: what its `..` says.
+    /// For a directory: the target of its `..` entry.
     pub dots: u64,
 }
 
 /// An inode that was read.
 pub struct Inode {
     pub known: Known,
-    /// With its fields as they have to be.
+    /// The dinode with corrected fields.
     pub dinode: Dinode,
-    /// As it is on the disk.
+    /// The block as it is on disk.
     pub block: Vec<u8>,
 }
 
@@ -51,7 +51,7 @@ fn names_itself(at: u64, block: &[u8]) -> bool {
     entries.any(|entry| entry.name == b"." && entry.dirent.inum.addr == at)
 }
 
-/// What it is: a directory where most of it says so, else what its mode or its name says.
+/// The file type: a directory if most of the evidence says so, and otherwise the type in the mode or in the directory entry.
 fn kind_of(at: u64, raw: &Dinode, block: &[u8], named: Option<Type>) -> Type {
     let (by_mode, by_count) = (raw.is_directory(), raw.entries != 0);
     let is_directory =
@@ -65,12 +65,12 @@ fn kind_of(at: u64, raw: &Dinode, block: &[u8], named: Option<Type>) -> Type {
 }
 
 impl Run<'_> {
-    /// Whether files can have this block; before the groups are known, whether the device has it.
+    /// Whether the block lies in a group's data area or, before the groups are known, on the device.
     pub fn is_inside(&mut self, at: u64) -> bool {
         if self.map.parts.is_empty() { at > self.first() && at < self.blocks } else { self.map.holds(at) }
     }
 
-    /// The living inode at `at`, if there is one. `named` is what a name says of it: its number and its type.
+    /// The live inode at `at`, if there is one. `named` is the formal number and type from a directory entry.
     pub fn inode_at(&mut self, at: u64, named: Option<(u64, u16)>) -> Done<Option<Inode>> {
         if !self.is_inside(at) {
             return Ok(None);
@@ -114,7 +114,7 @@ impl Run<'_> {
         Ok(Some(Inode { dinode: self.normal(at, &raw, &block, &known), known, block }))
     }
 
-    /// Its number and its generation.
+    /// The inode's correct formal number and generation.
     fn numbers(&self, at: u64, raw: &Dinode, named: u64) -> (u64, u64) {
         let is_possible = |number: &u64| (1..NUMBER_MAX).contains(number);
         let formal = if named == raw.generation {
@@ -127,7 +127,7 @@ impl Run<'_> {
         (formal, if raw.generation == 0 || raw.generation < given { raw.generation } else { formal })
     }
 
-    /// The height that fits its count of blocks, where the one that it has does not.
+    /// The inode's height. If the recorded height does not fit the block count, finds one that does.
     fn height(&mut self, at: u64, raw: &Dinode, block: &[u8]) -> Done<u16> {
         let least = height_for(self.geometry, raw.size, self.geometry.bytes());
         if raw.height == least || raw.height <= HEIGHT_MAX && raw.has(Flags::TRUNCATING) {
@@ -146,7 +146,7 @@ impl Run<'_> {
         Ok(if raw.height <= HEIGHT_MAX { raw.height } else { least })
     }
 
-    /// All that can be set without a look at another block.
+    /// Corrects all fields that do not depend on another block.
     fn normal(&self, at: u64, raw: &Dinode, block: &[u8], known: &Known) -> Dinode {
         let stuffed = self.geometry.stuffed_bytes();
         let end = self.map.parts.last().map_or(self.blocks, |last| last.index.end());
@@ -195,13 +195,13 @@ impl Run<'_> {
         Dinode { flags: dinode.flags & !Flags::EXHASH, entries: 0, depth: 0, ..dinode }
     }
 
-    /// An inode that the survey found, as it is now.
+    /// Rereads an inode that the survey found.
     pub fn inode(&mut self, at: u64, known: Known) -> Done<Inode> {
         let block = self.store.block(at)?;
         Ok(Inode { dinode: self.normal(at, &Dinode::read(&block), &block, &known), known, block })
     }
 
-    /// Whether a leaf says that it is another hashed directory's.
+    /// Whether a leaf claims to belong to another hashed directory.
     pub fn is_foreign(&mut self, leaf: &Leaf, directory: u64) -> Done<bool> {
         if leaf.inode == directory || leaf.inode == 0 || leaf.inode >= self.blocks {
             return Ok(false);
@@ -211,7 +211,7 @@ impl Run<'_> {
         Ok(Kind::Dinode.is(&block) && other.inum.addr == leaf.inode && other.has(Flags::EXHASH))
     }
 
-    /// The inode behind block `after`.
+    /// The first inode after block `after`.
     pub fn next_inode(&self, after: u64) -> Option<(u64, Known)> {
         self.inodes.range(after + 1..).next().map(|(at, known)| (*at, *known))
     }
@@ -220,7 +220,7 @@ impl Run<'_> {
         self.inodes.get_mut(&at).map(change);
     }
 
-    /// Changes fields of an inode that was repaired.
+    /// Changes fields of an inode that has already been repaired.
     pub fn change_dinode(&mut self, at: u64, change: impl FnOnce(&mut Dinode, &mut [u8])) -> Done {
         let mut block = self.store.block(at)?;
         let mut dinode = Dinode::read(&block);

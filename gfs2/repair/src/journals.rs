@@ -1,4 +1,4 @@
-//! Journals: replayed before anything is judged, and written anew at the end where they are damaged.
+//! Replays the journals before anything is checked, and rewrites corrupt journals at the end.
 
 use gfs2_journal::{Journal, Node, SYSTEM_BYTES_MAX, System, Trouble};
 use gfs2_ondisk::log::{self, LogHeader};
@@ -14,7 +14,7 @@ use crate::tree::Walk;
 const MIB: u64 = 1 << 20;
 const BYTES_MIN: u64 = 8 * MIB;
 
-/// Damage as a value; only the disk's errors end a run.
+/// Returns corruption as a value, so that only I/O errors end the run.
 fn heed<T>(at: u64, done: Result<T, Trouble>) -> Done<Result<T, Fault>> {
     match done {
         Ok(value) => Ok(Ok(value)),
@@ -30,7 +30,7 @@ impl Run<'_> {
         master.and_then(|master| master.find(name)).map_or(Ok(None), |inum| self.peek_directory(inum.addr))
     }
 
-    /// The journals that have names: their numbers and their inodes.
+    /// The journals in `jindex`, each with its ID and its inode's block.
     pub fn peek_journals(&mut self) -> Done<Vec<(usize, u64)>> {
         let names = self.peek_below_master(b"jindex")?.map_or_else(Vec::new, |jindex| jindex.names);
         let number = |name: &[u8]| {
@@ -42,7 +42,7 @@ impl Run<'_> {
         Ok(all)
     }
 
-    /// Its blocks, if they can be those of a journal.
+    /// The journal with these blocks, if they can form a valid one.
     fn journal(&self, addr: u64, walk: &Walk) -> Option<Journal> {
         let bytes = walk.content.len() as u64 * self.geometry.bytes();
         let is_whole =
@@ -50,7 +50,8 @@ impl Run<'_> {
         is_whole.then(|| Journal { addr, blocks: walk.content.iter().map(|(_, at)| *at).collect() })
     }
 
-    /// What a replay has to know. Where a file of totals is not right it leaves them alone: they are computed later.
+    /// The system information that a replay needs. If a statfs file is corrupt, the replay skips the totals, which are recomputed
+    /// later.
     fn for_replay(&mut self, jid: usize) -> Done<System> {
         let master = self.peek_directory(self.superblock.master.addr)?;
         let statfs = master.and_then(|master| master.find(b"statfs")).unwrap_or_default();
@@ -90,7 +91,7 @@ impl Run<'_> {
                 continue;
             };
             let walk = self.list(&inode.dinode, &inode.block)?;
-            // What cannot be replayed is asked about when the journal can be written anew.
+            // A journal that cannot be replayed is reported later, when it can be rewritten.
             let Some(journal) = self.journal(at, &walk) else { continue };
             let Ok(head) = heed(at, journal.head(&mut self.store, self.geometry))? else { continue };
             if head.flags & log::CLEAN == 0 {
@@ -110,7 +111,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Gives its size; `usual` is that of another journal.
+    /// Repairs a journal and returns its size. `usual` is the size of another journal.
     pub fn mend_journal(&mut self, at: u64, jid: usize, usual: Option<u64>) -> Done<u64> {
         let block = self.store.block(at)?;
         let (dinode, bytes) = (Dinode::read(&block), self.geometry.bytes());
@@ -148,7 +149,7 @@ impl Run<'_> {
             true => self.settle(wrong, "Write the journal anew")?,
             false => self.risk(wrong, "Write the journal anew; what it may have had to replay is lost")?,
         }
-        // Any new header is newer than all old ones, so that half of this is a clean journal, too.
+        // Make every new header newer than all old ones, so that a partly rewritten journal is clean too.
         let mut newest = 0;
         for (_, part) in walk.content.iter().filter(|_| head.is_none()) {
             let old = self.store.block(*part)?;

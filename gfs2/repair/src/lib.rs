@@ -1,4 +1,4 @@
-//! Repairs a GFS2 file system that is mounted nowhere.
+//! Repairs a GFS2 file system that is not mounted on any node.
 //!
 //! ```text
 //!   size of a block ─▶ replay ─▶ places of the groups ─▶ survey: who names and has what; it only reads
@@ -6,15 +6,16 @@
 //! ```
 //!
 //! Invariants:
-//! 1. No block is given out before the survey is over, and none that the survey saw in anybody's hands, whatever a bitmap says.
-//! 2. A block that two claim is never changed: who needs it otherwise gets a copy.
-//! 3. New blocks are on the medium before what points to them, and bitmaps come last. Cut off anywhere, it can be run again; until
-//!    that is done the lock protocol begins with `fsck_`, and nobody mounts the file system.
-//! 4. Each step stands on those before it. So a repair that is declined is made in memory, and so are all after it; only counts
-//!    that nothing else depends on can be declined by themselves. A dry run is one that is in memory from its start.
+//! 1. No block is allocated before the survey has finished. A block that the survey found in use is never allocated, whatever the
+//!    bitmap says.
+//! 2. A block with two owners is never modified. An owner that needs to change it gets a copy.
+//! 3. New blocks reach stable storage before anything points to them, and bitmaps are written last. An interrupted repair can be
+//!    run again. Until it completes, the lock protocol starts with `fsck_`, which prevents mounting.
+//! 4. Each step depends on the earlier ones. A declined repair is therefore made in memory, and so are all later repairs. Only
+//!    counts that nothing else depends on can be declined individually. A dry run works in memory from the start.
 //!
-//! Memory: six bits for each block, about 150 bytes for each inode, the names of one directory, [`SHARED_MAX`] blocks that are claimed
-//! twice, and [`HELD_BYTES_MAX`] of repairs that are not written.
+//! Memory use: six bits per block, about 150 bytes per inode, the entries of one directory, up to [`SHARED_MAX`] multiply claimed
+//! blocks, and up to [`HELD_BYTES_MAX`] of unwritten repairs.
 
 mod attributes;
 mod bitmaps;
@@ -38,119 +39,119 @@ mod tree;
 use block::IoError;
 use gfs2_ondisk::{Disk, Fault, StatfsChange};
 
-/// Claims of blocks that somebody has already, at most.
+/// The maximum number of claims on blocks that already have an owner.
 pub const SHARED_MAX: usize = 1 << 22;
-/// Bytes of replayed and repaired blocks that a run keeps in memory instead of writing them, at most.
+/// The maximum size of the replayed and repaired blocks that a run keeps in memory instead of writing them.
 pub const HELD_BYTES_MAX: u64 = 2 << 30;
 
-/// How to go about it.
+/// The options of a repair run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options {
-    /// Nothing is written, and nobody is asked.
+    /// Write nothing and ask no questions.
     pub is_dry: bool,
-    /// Seconds since 1970, and nanoseconds.
+    /// The current time, in seconds since 1970 and nanoseconds.
     pub now: (i64, u32),
-    /// For a superblock that has to be made anew.
+    /// The UUID to use if the superblock must be recreated.
     pub uuid: [u8; 16],
 }
 
-/// Something that is wrong, and what can be done.
+/// A fault and its proposed repair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// What, where, and what would be right.
+    /// The fault, with its location and the expected value.
     pub fault: Fault,
-    /// In the imperative, without a full stop.
+    /// The repair, in the imperative and without a full stop.
     pub remedy: &'static str,
-    /// The remedy gives up names or content, or is a guess.
+    /// The repair discards directory entries or data, or is a guess.
     pub is_risky: bool,
 }
 
-/// What is to be done about a [`Finding`].
+/// The decision about a [`Finding`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// Repair it.
     Yes,
     /// Leave it.
     No,
-    /// Leave it, and end.
+    /// Leave it, and end the run.
     Stop,
 }
 
-/// A part of a run, in their order.
+/// The passes of a run, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pass {
-    /// Journals are replayed.
+    /// Replays the journals.
     Replay,
-    /// Resource groups are found and read.
+    /// Locates and reads the resource groups.
     Groups,
-    /// All references are gathered.
+    /// Gathers all references.
     Survey,
-    /// Fields, pointers and attributes.
+    /// Repairs inode fields, pointers and attributes.
     Inodes,
-    /// Tables, leaves and names.
+    /// Repairs hash tables, leaves and directory entries.
     Directories,
-    /// The file system's own files, lost inodes, counts.
+    /// Repairs system files, lost inodes and counts.
     System,
-    /// Bitmaps and totals.
+    /// Repairs bitmaps and totals.
     Bitmaps,
-    /// gfs2/check reads all of it again.
+    /// Verifies the result with gfs2/check.
     Verify,
 }
 
-/// Who decides, and hears how far it is.
+/// Decides on each repair, and receives progress reports.
 pub trait Judge {
-    /// Is this to be repaired?
+    /// Decides whether to repair a finding.
     fn ask(&mut self, finding: &Finding) -> Answer;
-    /// This stays as it is, whatever anybody says.
+    /// Reports a finding that will not be repaired.
     fn tell(&mut self, finding: &Finding);
-    /// So many of about so many things of a pass are done.
+    /// Reports that `done` of about `all` items of a pass are finished.
     fn progress(&mut self, pass: Pass, done: u64, all: u64);
 }
 
-/// How it ended.
+/// The result of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Findings that were repaired.
+    /// The number of findings that were repaired.
     pub repaired: u64,
-    /// Findings that were not.
+    /// The number of findings that were not repaired.
     pub left: u64,
-    /// Blocks and inodes, as they are with all repairs.
+    /// The block and inode totals with all repairs applied.
     pub totals: StatfsChange,
-    /// The lock protocol still begins with `fsck_`: repairs were begun, and the bitmaps do not know of them.
+    /// The lock protocol still starts with `fsck_`, because repairs have begun and the bitmaps do not reflect them.
     pub is_marked: bool,
 }
 
 /// Why a run ended early.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// The disk.
+    /// An I/O error.
     #[error("{0}")]
     Io(#[from] IoError),
-    /// Nothing on it looks like one.
+    /// Nothing on the disk looks like GFS2.
     #[error(
         "no GFS2 file system: there is neither a superblock at byte 65536, nor inodes in resource groups behind it"
     )]
     NoFileSystem,
-    /// Whatever was done would do harm.
+    /// Any repair would cause more damage.
     #[error("{0}")]
     Hopeless(Fault),
-    /// A repair needs blocks.
+    /// A repair needs more free blocks than there are.
     #[error("a repair needs {0} free blocks, and the file system has fewer")]
     Full(u64),
-    /// See [`HELD_BYTES_MAX`].
+    /// The unwritten repairs exceed [`HELD_BYTES_MAX`].
     #[error(
         "what would be replayed and repaired is more than {HELD_BYTES_MAX} bytes, too much to look at without writing it"
     )]
     TooMuch,
-    /// The process cannot allocate so many bytes.
+    /// The process cannot allocate this many bytes.
     #[error("not enough memory: checking this file system needs at least {} MiB; add memory or swap, or raise the limit", .0.div_ceil(1 << 20))]
     OutOfMemory(u64),
-    /// The judge said so.
+    /// The judge stopped the run.
     #[error("stopped; what was not looked at may be damaged, too")]
     Stopped,
 }
 
-/// Finds what is wrong with the file system on `disk`, and repairs what `judge` agrees to.
+/// Finds the faults in the file system on `disk`, and makes the repairs that `judge` accepts.
 pub fn repair(disk: &mut dyn Disk, options: Options, judge: &mut dyn Judge) -> Result<Outcome, Failure> {
     run::Run::new(disk, options, judge)?.finish()
 }

@@ -1,4 +1,4 @@
-//! Inodes without a name: freed where they were unlinked, else given one in lost+found.
+//! Handles inodes without a directory entry. Unlinked inodes are freed, and the others are moved to lost+found.
 
 use std::collections::HashSet;
 
@@ -9,7 +9,7 @@ use crate::inode::RINDEX_FORMAT;
 use crate::run::{Done, Run, fault};
 
 impl Run<'_> {
-    /// Nobody claimed their blocks, so that the bitmaps will have them as free.
+    /// Reports the unlinked inodes. The survey did not claim their blocks, so the new bitmaps will mark those as free.
     pub fn free_unlinked(&mut self) -> Done {
         for number in 0..self.map.parts.len() {
             for at in self.map.unseen(number, &[State::Dinode, State::Unlinked]) {
@@ -26,7 +26,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Inodes that are to have a name, and have none.
+    /// Inodes that should have a directory entry, but have none.
     pub fn lost(&self) -> Vec<u64> {
         self.inodes
             .iter()
@@ -35,7 +35,7 @@ impl Run<'_> {
             .collect()
     }
 
-    /// Frees a file that said no more than what is computed; whether it is such a one.
+    /// Frees a lost system file whose content can be recomputed. Returns whether the inode was such a file.
     fn discard(&mut self, at: u64) -> Done<bool> {
         let block = self.store.block(at)?;
         let dinode = Dinode::read(&block);
@@ -73,7 +73,7 @@ impl Run<'_> {
         self.unless_full(first, done).map(drop)
     }
 
-    /// The directory lost+found of the root; where that name is something else's, one with a number behind it.
+    /// Finds or creates lost+found in the root. If a non-directory has that name, appends a number.
     fn lost_and_found(&mut self) -> Done<u64> {
         let root = self.superblock.root.addr;
         let directory = self.directory(root)?;

@@ -1,4 +1,4 @@
-//! Three bitmaps of each group: what the disk says, what the survey saw, and what stays in use.
+//! Three bitmaps per group: the one on disk, the blocks that the survey saw, and the blocks that remain in use.
 
 use std::ops::Range;
 
@@ -8,12 +8,12 @@ use crate::Failure;
 
 pub struct Part {
     pub index: Index,
-    /// Neither its header nor the index said where it is.
+    /// Neither the group's header nor the rindex gave its location.
     pub is_guessed: bool,
-    /// The next generation, if its header is whole.
+    /// The next generation, if the header is intact.
     pub generation: Option<u64>,
     pub takes_more: bool,
-    /// Blocks whose part of the bitmap is gone; they count as free there.
+    /// Blocks whose bitmap block is lost. They count as free in `found`.
     pub unknown: Vec<Range<u64>>,
     pub found: Vec<u8>,
     pub seen: Vec<u8>,
@@ -23,9 +23,9 @@ pub struct Part {
 #[derive(Default)]
 pub struct Map {
     pub parts: Vec<Part>,
-    /// Where the next block is looked for: the round, the group, the place in it.
+    /// Where the next allocation starts: the round, the group, and the index in it.
     cursor: (u8, usize, u32),
-    /// A block that somebody names, and where a group's header was guessed to be.
+    /// A referenced block that lies where a group's header was guessed to be.
     pub misplaced: Option<u64>,
 }
 
@@ -40,7 +40,7 @@ impl Map {
         self.place(at).map(|(number, _)| &self.parts[number])
     }
 
-    /// Whether a block that somebody names is one that files can have.
+    /// Whether a referenced block lies in a group's data area.
     pub fn holds(&mut self, at: u64) -> bool {
         let is_held = self.place(at).is_some();
         if !is_held {
@@ -66,7 +66,7 @@ impl Map {
             .is_some_and(|(number, place)| group::state(&self.parts[number].kept, place) != State::Free)
     }
 
-    /// Somebody claims it; whether nobody did before.
+    /// Claims a block. Returns whether this is its first claim.
     pub fn see(&mut self, at: u64) -> bool {
         let Some((number, place)) = self.place(at) else { return true };
         let seen = &mut self.parts[number].seen;
@@ -81,7 +81,7 @@ impl Map {
         }
     }
 
-    /// Blocks of a group that are in one of these states on the disk, and that nobody claimed.
+    /// The unclaimed blocks of a group whose on-disk state is one of `states`.
     pub fn unseen(&self, number: usize, states: &[State]) -> Vec<u64> {
         let Part { index, found, seen, .. } = &self.parts[number];
         let bytes = (0u32..).zip(found).filter(|(_, byte)| **byte != 0);
@@ -92,7 +92,7 @@ impl Map {
         places.filter(is_it).map(|place| index.data0 + u64::from(place)).collect()
     }
 
-    /// So many blocks that nobody claimed, or none. Those that the disk calls free go first.
+    /// Allocates `count` unclaimed blocks, or none at all. Prefers blocks that the on-disk bitmap marks as free.
     pub fn allocate(&mut self, count: u64) -> Result<Vec<u64>, Failure> {
         let before = self.cursor;
         let mut taken = Vec::new();

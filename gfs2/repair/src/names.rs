@@ -1,4 +1,4 @@
-//! Repairs directories: which names stay, and what they say.
+//! Repairs directories: decides which entries are kept, and corrects them.
 
 use std::collections::HashMap;
 
@@ -18,7 +18,7 @@ impl Run<'_> {
         Inum { formal: self.inodes.get(&addr).map_or(0, |known| known.formal), addr }
     }
 
-    /// A directory that the survey found, as it is now.
+    /// Rereads a directory that the survey found.
     pub fn directory(&mut self, at: u64) -> Done<Directory> {
         let known = self.inodes.get(&at).copied();
         let known = known.ok_or_else(|| {
@@ -32,7 +32,7 @@ impl Run<'_> {
         self.inodes.iter().filter(|(_, known)| known.kind == Type::Directory).map(|(at, _)| *at).collect()
     }
 
-    /// Of the blocks that two claim, a directory that is whole keeps those that are its own.
+    /// Lets each intact directory keep its blocks that another inode also claims.
     pub fn hold_directories(&mut self) -> Done {
         if self.shared.0.is_empty() {
             return Ok(());
@@ -119,13 +119,13 @@ impl Run<'_> {
         if self.outcome != before { self.write_directory(directory) } else { Ok(()) }
     }
 
-    /// What `.` or `..` has to name; nothing yet for the parent of a directory that is lost.
+    /// The correct target of `.` or `..`. Returns `None` for the parent of a lost directory, which is not known yet.
     fn dots(&self, at: u64, name: &[u8]) -> Option<Inum> {
         let parent = if name == b"." || self.is_top(at) { at } else { self.inodes.get(&at)?.parent.0 };
         (parent != 0).then(|| self.inum(parent))
     }
 
-    /// Whether the name stays.
+    /// Corrects a directory entry. Returns whether it is kept.
     fn mend_name(&mut self, directory: u64, name: &mut Name) -> Done<bool> {
         let (home, at, text) = (name.home, name.inum.addr, shown(&name.name));
         let (inum, kind) = if name.name == b"." || name.name == b".." {
@@ -173,7 +173,7 @@ impl Run<'_> {
         Ok(true)
     }
 
-    /// Gives inodes names in a directory that was repaired.
+    /// Adds entries to a directory that has already been repaired.
     pub fn link(&mut self, at: u64, new: &[(Vec<u8>, u64)]) -> Done {
         let mut directory = self.directory(at)?;
         for (name, inode) in new {
@@ -200,7 +200,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Takes a name from a directory that was repaired.
+    /// Removes an entry from a directory that has already been repaired.
     pub fn unlink(&mut self, at: u64, name: &[u8]) -> Done {
         let mut directory = self.directory(at)?;
         let Some(inum) = directory.find(name) else { return Ok(()) };

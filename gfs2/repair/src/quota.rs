@@ -1,7 +1,8 @@
-//! What the quota file says that users and groups have.
+//! Repairs the usage counts in the quota file.
 //!
-//! A file system that is mounted without quotas counts nothing, and a kernel does not count what root writes: a count that differs is no
-//! damage by itself. It is set where a limit depends on it, where it cannot be, and where it was kept and a repair changed what it counts.
+//! A file system that is mounted without quotas counts nothing, and the kernel does not count root's writes. A differing count is
+//! therefore not corruption in itself. A count is corrected if a limit depends on it, if its value is impossible, or if it was
+//! being maintained and a repair changed what it counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +12,10 @@ use crate::run::{Done, Run, fault};
 use crate::system::Own;
 
 const RECORD: u64 = Quota::BYTES as u64;
-/// Where `qu_value` is in a record, behind the two limits. No such field lies in two blocks.
+/// The offset of `qu_value` in a record, after the two limits. The field never spans two blocks.
 const VALUE_AT: u64 = 16;
 
-/// What the nodes have not told yet: for each owner the sum, and where the records are.
+/// The nodes' unmerged changes: for each owner, their sum and the disk offsets of their records.
 type Pending = BTreeMap<Owner, (i64, Vec<u64>)>;
 
 impl Run<'_> {
@@ -43,7 +44,7 @@ impl Run<'_> {
         let block = self.store.block(file)?;
         let (dinode, bytes) = (Dinode::read(&block), self.geometry.bytes());
         let blocks: BTreeMap<u64, u64> = self.list(&dinode, &block)?.content.into_iter().collect();
-        // Where a byte of the file is on the disk.
+        // Maps a file offset to a disk offset.
         let place = |byte: u64| match dinode.is_stuffed() {
             true => Some(file * bytes + Dinode::BYTES as u64 + byte),
             false => blocks.get(&(byte / bytes)).map(|at| at * bytes + byte % bytes),

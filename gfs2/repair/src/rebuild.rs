@@ -1,4 +1,4 @@
-//! Writes directories and files: in their places where that will do, else into new blocks that one write of the inode puts in use.
+//! Writes directories and files: in place if possible, and otherwise into new blocks that a single write of the inode activates.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::directory::{DEPTH_MAX, Directory, Name, prefix};
 use crate::inode::{DIRENT_FORMAT, Known};
 use crate::run::{Done, PIECE_BYTES, Run};
 
-/// Writes the names from byte `start` on; whether they fit.
+/// Writes the entries from byte `start` on. Returns false if they do not fit.
 fn fill(block: &mut [u8], start: usize, names: &[&Name]) -> bool {
     dirents::clear(block, start);
     names.iter().all(|name| {
@@ -22,7 +22,7 @@ fn bytes_of(names: &[&Name]) -> usize {
     names.iter().map(|name| dirents::needed(name.name.len())).sum()
 }
 
-/// Leaves for names that are sorted by their hashes and have so many `bits` of them in common: for each place a chain.
+/// Splits entries, sorted by hash and sharing `bits` leading bits, into leaves. Adds one chain of leaves per hash prefix.
 fn split<'n>(names: &'n [&'n Name], bits: u16, room: usize, chains: &mut Vec<(u16, Vec<&'n [&'n Name]>)>) {
     if bytes_of(names) > room && bits < DEPTH_MAX {
         let (low, high) = names
@@ -45,7 +45,7 @@ fn list(place: &mut [u8], pointers: &[u64]) {
 }
 
 impl Run<'_> {
-    /// Blocks of pointers that so many blocks of content need.
+    /// The number of indirect blocks that `count` data blocks need.
     fn indirect_for(&self, mut count: usize) -> usize {
         let mut all = 0;
         while count > self.geometry.dinode_pointers() {
@@ -55,7 +55,7 @@ impl Run<'_> {
         all
     }
 
-    /// Writes pointers to `level` into `spare` blocks, and the topmost into the inode's `block`; the height.
+    /// Builds a pointer tree over `level` from `spare` blocks, with its top level in the inode's `block`. Returns the height.
     fn point(&mut self, mut level: Vec<u64>, spare: &mut Vec<u64>, block: &mut [u8]) -> Done<u16> {
         let mut height = 1;
         while level.len() > self.geometry.dinode_pointers() {
@@ -72,12 +72,12 @@ impl Run<'_> {
         Ok(height)
     }
 
-    /// Blocks of an inode that are not those of its content.
+    /// The number of an inode's blocks that its dinode and attributes occupy.
     pub fn overhead(&self, at: u64) -> u64 {
         1 + self.inodes.get(&at).map_or(0, |known| u64::from(known.attribute_blocks))
     }
 
-    /// Whether a block of a directory is not somebody else's, too.
+    /// Whether a directory may use the block, because the block is unshared or was assigned to it.
     pub fn is_own(&self, directory: u64, block: u64) -> bool {
         !self.shared.0.contains(&block) || self.held.get(&block) == Some(&directory)
     }
@@ -110,7 +110,7 @@ impl Run<'_> {
         self.put_inode(&Dinode { blocks, ..dinode }, block)
     }
 
-    /// Writes the leaves that changed, if the new names fit into them.
+    /// Rewrites the changed leaves. Returns false if the new entries do not fit in them.
     fn write_leaves(&mut self, directory: &mut Directory) -> Done<bool> {
         for name in directory.names.iter_mut().filter(|name| name.home == 0) {
             let hash = dirents::hash(&name.name);
@@ -145,7 +145,7 @@ impl Run<'_> {
         Ok(true)
     }
 
-    /// Writes new leaves and a new table; how many blocks they are.
+    /// Writes new leaves and a new hash table. Returns the number of blocks used.
     fn write_hashed(&mut self, names: &[&Name], dinode: &mut Dinode, block: &mut [u8]) -> Done<u64> {
         let mut chains = Vec::new();
         split(names, 0, self.geometry.block_bytes - Leaf::BYTES, &mut chains);
@@ -200,8 +200,8 @@ impl Run<'_> {
         Ok(count as u64)
     }
 
-    /// Gives a file of the file system's own this size, no holes, and what `content` makes of each block, by its place in the file and
-    /// on the disk. A dry run leaves out large content, which nothing behind it reads.
+    /// Rewrites a system file with this size and without holes. `content` fills each block, given its position in the file and
+    /// its address. A dry run omits large content, which no later step reads.
     pub fn remake(&mut self, at: u64, size: u64, content: &dyn Fn(u64, u64, &mut [u8])) -> Done {
         let mut block = self.store.block(at)?;
         let mut dinode = Dinode::read(&block);
@@ -247,7 +247,8 @@ impl Run<'_> {
         self.put_inode(&Dinode { size, blocks, ..dinode }, block)
     }
 
-    /// Makes an inode that has no name yet: an empty file, or a directory in `parent`; 0 for one that is its own.
+    /// Creates an inode without a directory entry: an empty file, or a directory in `parent`. A `parent` of 0 makes the directory
+    /// its own parent.
     pub fn create(&mut self, mode: u32, flags: u32, parent: u64) -> Done<Inum> {
         let at = self.map.allocate(1)?[0];
         self.map.keep(at, State::Dinode);

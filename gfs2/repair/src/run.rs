@@ -1,4 +1,4 @@
-//! What a run knows, the order of its steps, and its questions.
+//! The state of a repair run, the order of its steps, and its questions to the judge.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -12,7 +12,7 @@ use crate::{Answer, Failure, Finding, Judge, Options, Outcome, Pass, superblock}
 
 pub type Done<T = ()> = Result<T, Failure>;
 
-/// Bytes that are read or written at a time, where they lie together.
+/// The maximum number of contiguous bytes per disk request.
 pub const PIECE_BYTES: usize = 1 << 20;
 
 /// Memory for buffers and small tables.
@@ -24,19 +24,19 @@ pub struct Run<'a> {
     pub options: Options,
     judge: &'a mut dyn Judge,
     pub superblock: Superblock,
-    /// An earlier run was cut off.
+    /// An earlier run was interrupted.
     pub was_marked: bool,
-    /// Whole blocks of the device.
+    /// The size of the device in whole blocks.
     pub blocks: u64,
     pub map: Map,
     pub inodes: BTreeMap<u64, Known>,
-    /// Blocks that were claimed more than once, and how often that happened.
+    /// The blocks that were claimed more than once, and the number of extra claims.
     pub shared: (HashSet<u64>, usize),
-    /// Those of them that a directory keeps, and which one.
+    /// The multiply claimed blocks that a directory keeps, each with that directory.
     pub held: HashMap<u64, u64>,
-    /// Leaves that no table names, by the directory that they say they are of.
+    /// Leaves that no hash table points to, by the directory that they claim to belong to.
     pub strays: HashMap<u64, Vec<u64>>,
-    /// Whose inodes have other blocks than before.
+    /// The owners whose block usage a repair has changed.
     pub touched: BTreeSet<Owner>,
     pub outcome: Outcome,
 }
@@ -49,13 +49,13 @@ pub fn pointers(bytes: &[u8]) -> impl Iterator<Item = u64> {
     bytes.as_chunks::<8>().0.iter().map(|pointer| u64::from_be_bytes(*pointer))
 }
 
-/// Whether two of the three fields of a block's header say that it is of this kind.
+/// Whether at least two of the three fields in a block's header match this kind.
 pub fn resembles(kind: Kind, block: &[u8]) -> bool {
     let says = |at: usize, word: u32| u8::from(block[at..].starts_with(&word.to_be_bytes()));
     says(0, MAGIC) + says(4, kind as u32) + says(16, kind.format()) >= 2
 }
 
-/// Where a structure in block `at` differs from what it has to be.
+/// A fault for each field of a structure in block `at` that differs from its correct value.
 pub fn differences(at: u64, fields: &[Field], found: &[u8], right: &[u8]) -> Vec<Fault> {
     let number = |bytes: &[u8]| bytes.iter().fold(0, |all, byte| all << 8 | u64::from(*byte));
     let mut faults = Vec::new();
@@ -128,7 +128,7 @@ impl<'a> Run<'a> {
         self.free_unlinked()?;
         self.hold_directories()?;
         self.mend_inodes()?;
-        // Copies are in their owners' hands before anything of which they are copies changes.
+        // Flush, so that the owners point to their copies before any original changes.
         self.store.flush()?;
         self.mend_directories()?;
         self.progress(Pass::System, 0, 1);
@@ -160,7 +160,7 @@ impl<'a> Run<'a> {
         self.judge.progress(pass, done as u64, all as u64);
     }
 
-    /// Whether it is to be repaired on the disk.
+    /// Asks the judge, and returns whether the repair is to be written to the disk.
     fn ask(&mut self, finding: &Finding) -> Done<bool> {
         let answer = if self.store.is_dry {
             self.judge.tell(finding);
@@ -181,24 +181,24 @@ impl<'a> Run<'a> {
         Ok(answer == Answer::Yes)
     }
 
-    /// Asks about a repair that the caller makes in any case: after a no, in memory.
+    /// Asks about a repair that the caller makes in any case. After a refusal, it is made in memory.
     pub fn settle(&mut self, fault: Fault, remedy: &'static str) -> Done {
         self.store.is_dry |= !self.ask(&Finding { fault, remedy, is_risky: false })?;
         Ok(())
     }
 
-    /// The same for one that gives something up.
+    /// Like `settle`, for a repair that discards something.
     pub fn risk(&mut self, fault: Fault, remedy: &'static str) -> Done {
         self.store.is_dry |= !self.ask(&Finding { fault, remedy, is_risky: true })?;
         Ok(())
     }
 
-    /// The same for fields that get what their faults say.
+    /// Like `settle`, for fields that are set to their expected values.
     pub fn settle_all(&mut self, faults: Vec<Fault>) -> Done {
         faults.into_iter().try_for_each(|fault| self.settle(fault, "Set it"))
     }
 
-    /// Asks about a count that nothing depends on; whether to set it.
+    /// Asks about a count that nothing depends on. Returns whether to correct it.
     pub fn offer(&mut self, fault: Fault) -> Done<bool> {
         self.ask(&Finding { fault, remedy: "Set it", is_risky: false })
     }
@@ -208,7 +208,7 @@ impl<'a> Run<'a> {
         self.judge.tell(&Finding { fault, remedy, is_risky: false });
     }
 
-    /// Goes on where a repair at block `at` had no room.
+    /// Reports that the repair at block `at` ran out of space, and lets the run continue.
     pub fn unless_full<T>(&mut self, at: u64, done: Done<T>) -> Done<Option<T>> {
         let Err(Failure::Full(needed)) = done else { return done.map(Some) };
         let wrong = fault(at, "the need of its repair for blocks", needed, "can be no more than are free");
@@ -216,7 +216,7 @@ impl<'a> Run<'a> {
         Ok(None)
     }
 
-    /// Calls `each` with the blocks from `from` on and before `end`, until it gives something.
+    /// Calls `each` for the blocks from `from` up to `end`, until it returns a value.
     pub fn scan<T>(
         &mut self,
         from: u64,

@@ -1,11 +1,11 @@
-//! The disk, or memory in its place; and the order of writes.
+//! Directs writes to the disk or to memory, and enforces their order.
 
 use block::{IoError, IoErrorKind};
 use gfs2_ondisk::{Disk, Geometry, Overlay, SUPERBLOCK_AT};
 
 use crate::HELD_BYTES_MAX;
 
-/// Where the lock protocol is in the superblock.
+/// The offset of the lock protocol in the superblock.
 const PROTOCOL_AT: usize = 96;
 pub const LOCK: &[u8] = b"lock_";
 pub const FSCK: &[u8] = b"fsck_";
@@ -15,9 +15,9 @@ pub struct Store<'a> {
     pub geometry: Geometry,
     /// Writes stay in memory.
     pub is_dry: bool,
-    /// There are new blocks that may not be on the medium.
+    /// Some new blocks may not be on stable storage yet.
     has_new: bool,
-    /// The disk has new blocks that no bitmap knows of.
+    /// The disk has new blocks that no bitmap records yet.
     pub is_half_done: bool,
     is_unflushed: bool,
 }
@@ -63,7 +63,7 @@ impl<'a> Store<'a> {
         self.write(at * self.geometry.bytes(), block)
     }
 
-    /// Has the lock protocol on the disk itself begin with `to`, where it begins with `from`.
+    /// Replaces the lock protocol's prefix `from` with `to`, always on the real disk.
     pub fn mark(&mut self, from: &[u8], to: &[u8]) -> Result<(), IoError> {
         let mut sector = [0; 512];
         self.disk.below().read(SUPERBLOCK_AT, &mut sector)?;

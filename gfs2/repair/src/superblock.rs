@@ -1,4 +1,4 @@
-//! The superblock: the size of a block, the two directories that it names, and its other fields.
+//! Repairs the superblock: the block size, the master and root directories, and the other fields.
 
 use gfs2_ondisk::group::State;
 use gfs2_ondisk::{
@@ -10,17 +10,17 @@ use crate::Failure;
 use crate::run::{Done, PIECE_BYTES, Run, differences, fault, resembles};
 use crate::store::FSCK;
 
-/// How far an inode is looked for that tells the size of a block; the first journal's is at the start.
+/// How far to search for an inode that reveals the block size. The first journal's inode is near the start.
 const SEARCHED_BYTES_MAX: u64 = 64 << 20;
 
-/// The size of a block, if these bytes at this place begin an inode that knows where it is.
+/// The block size, if the bytes at offset `place` start a dinode whose own address matches that offset.
 fn told_by(place: u64, bytes: &[u8]) -> Option<Geometry> {
     let addr = Kind::Dinode.is(bytes).then(|| Dinode::read(bytes).inum.addr)?;
     let size = place.checked_div(addr).filter(|size| size * addr == place)?;
     Geometry::new(size.try_into().ok()?)
 }
 
-/// What the superblock says, and the size of a block by the inodes that there are.
+/// Reads the superblock, and derives the block size from the inodes on the disk.
 pub fn find(disk: &mut dyn Disk) -> Done<(Superblock, Geometry)> {
     let size = disk.size_bytes() / 512 * 512;
     if size < 4 * SUPERBLOCK_AT {
@@ -63,7 +63,7 @@ impl Run<'_> {
         SUPERBLOCK_AT / self.geometry.bytes()
     }
 
-    /// If there is a directory at `at`: whether it is its own parent, and whether it is the file system's own.
+    /// If there is a directory at `at`, returns whether it is its own parent and whether it is a system directory.
     fn top(&mut self, at: u64) -> Done<Option<(bool, bool)>> {
         let Some(directory) = self.peek_directory(at)? else { return Ok(None) };
         let marks = [
@@ -76,7 +76,8 @@ impl Run<'_> {
         Ok(Some((directory.find(b"..").is_some_and(|parent| parent.addr == at), is_system)))
     }
 
-    /// The master directory or the root: the one that the superblock names, or a better one of the bitmaps; 0 for none.
+    /// Finds the master or root directory: the one in the superblock, or a better candidate from the bitmaps. Returns 0 if there
+    /// is none.
     fn find_top(&mut self, named: u64, is_master: bool) -> Done<u64> {
         let said = self.top(named)?;
         if said == Some((true, is_master)) {
@@ -116,7 +117,7 @@ impl Run<'_> {
         let table = field(&old.lock_table);
         let is_known = LOCK_PROTOCOLS.contains(&protocol.as_str());
         let (master, root) = (inum(self.superblock.master.addr), inum(self.superblock.root.addr));
-        // In doubt, nodes that do not know of each other are worse than a mount that asks for a cluster.
+        // If in doubt, choose lock_dlm. A mount that demands a cluster is less harmful than nodes that write without locks.
         let is_alone = match is_known {
             true => protocol == LOCK_PROTOCOLS[0],
             false => {
@@ -148,14 +149,14 @@ impl Run<'_> {
             return self.put_superblock();
         }
         let mut right = found.clone();
-        // A directory that is missing is asked about when one can be made.
+        // A missing directory is reported later, when one can be created.
         let named = |new: Inum, old| if new.addr == 0 { old } else { new };
         Superblock { master: named(master, old.master), root: named(root, old.root), ..self.superblock }
             .write(&mut right);
         let mut faults = Kind::Superblock.check(at, &found).list();
         faults.extend(differences(at, &Superblock::FIELDS[..6], &found, &right));
         self.settle_all(faults)?;
-        // The mark may be this run's own by now.
+        // By now, this run may have set the `fsck_` prefix itself.
         let lock_protocol = if self.was_marked { old.lock_protocol } else { field(protocol.as_bytes()) };
         let is_padded = old.lock_protocol[protocol.len().min(64)..].iter().all(|byte| *byte == 0);
         let seen = Superblock {

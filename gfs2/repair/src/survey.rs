@@ -1,4 +1,4 @@
-//! Finds every inode, every name and every claim of a block. It writes nothing and asks nothing.
+//! Finds every inode, every directory entry and every claim on a block. It writes nothing and asks nothing.
 
 use std::collections::HashMap;
 
@@ -11,28 +11,29 @@ use crate::run::{Done, Run, fault};
 use crate::tree::{Mode, Walk};
 use crate::{Failure, Pass};
 
-/// Second names of directories that are weighed against their first ones; more are just removed.
+/// The maximum number of extra entries for directories that are compared with their first entries. Further ones are simply
+/// removed.
 const RIVALS_MAX: usize = 1 << 20;
 
-/// A name of a directory.
+/// An entry that refers to a directory.
 #[derive(Clone, Copy)]
 struct Claim {
     of: u64,
-    /// Where it is, and its hash.
+    /// The directory that holds the entry, and the hash of its name.
     parent: (u64, u32),
     is_sure: bool,
 }
 
 #[derive(Default)]
 struct Survey {
-    /// Directories whose names are still to be read.
+    /// Directories whose entries have yet to be read.
     todo: Vec<u64>,
-    /// Directories that have to be built anew.
+    /// Directories that must be rebuilt.
     broken: Vec<u64>,
-    /// Names may be gone.
+    /// Some directory entries may be lost.
     is_lacking: bool,
     rivals: Vec<Claim>,
-    /// Inodes by the bitmaps.
+    /// The number of inodes according to the bitmaps.
     expected: usize,
 }
 
@@ -143,7 +144,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Looks at what nobody claims: leaves that know their directory, and inodes where there is no bitmap to tell of them.
+    /// Examines unclaimed blocks for leaves that name their directory, and for inodes whose bitmap is lost.
     fn gather_strays(&mut self, survey: &mut Survey) -> Done {
         let mut leaves: HashMap<u64, Vec<u64>> = HashMap::new();
         for number in 0..self.map.parts.len() {
@@ -180,7 +181,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Has a directory be where its best name is, unless that is below itself.
+    /// Places a directory under the parent with the most credible entry, unless that parent is one of its descendants.
     fn weigh(&mut self, claim: Claim) {
         let Some(known) = self.inodes.get(&claim.of) else { return };
         let weight = |parent: u64, is_sure: bool| (parent != 0, is_sure, parent == known.dots);
@@ -198,7 +199,8 @@ impl Run<'_> {
         at == self.superblock.master.addr || at == self.superblock.root.addr
     }
 
-    /// A number that two inodes have becomes the generation of one of them: numbers of that sort need not differ.
+    /// If two inodes share a formal number, makes it the generation of one of them, because numbers of that kind need not be
+    /// unique.
     fn part_numbers(&mut self) {
         let numbered = self.inodes.iter().filter(|(_, known)| known.formal != known.generation);
         let mut numbered: Vec<_> =

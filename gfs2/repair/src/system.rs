@@ -1,4 +1,4 @@
-//! The file system's own directories and files: each is there, under its name, with what it has to have.
+//! Ensures that each system directory and file exists, under its name and with valid content.
 
 use gfs2_ondisk::group::Index;
 use gfs2_ondisk::{Dinode, Flags, InumRange, Kind, Quota, StatfsChange, Type};
@@ -6,7 +6,7 @@ use gfs2_ondisk::{Dinode, Flags, InumRange, Kind, Quota, StatfsChange, Type};
 use crate::inode::{QUOTA_FORMAT, RINDEX_FORMAT};
 use crate::run::{Done, Run, differences, fault};
 
-/// Journals that names are looked for of.
+/// The maximum number of journals to look for.
 pub const JOURNALS_MAX: usize = 4096;
 const MIB: u64 = 1 << 20;
 const MASTER: [&str; 6] = ["jindex", "per_node", "inum", "statfs", "rindex", "quota"];
@@ -20,11 +20,11 @@ enum Role {
     QuotaChange,
     Quota,
     Rindex,
-    /// So many bytes in its inode.
+    /// A stuffed file of this many bytes.
     Small(usize),
 }
 
-/// Where the files are that are right; there may have been no room for others.
+/// The addresses of the valid system files. A file is missing if there was no space to repair it.
 #[derive(Default)]
 pub struct Own {
     pub inum: Option<u64>,
@@ -36,7 +36,7 @@ pub struct Own {
 }
 
 impl Run<'_> {
-    /// What a file of the master directory has, as far as it can be read, up to so many bytes.
+    /// Reads up to `most` bytes of a file in the master directory, as far as it is readable.
     pub fn peek_own(&mut self, name: &[u8], most: u64) -> Done<Vec<u8>> {
         let master = self.peek_directory(self.superblock.master.addr)?;
         let Some(inum) = master.and_then(|master| master.find(name)) else { return Ok(Vec::new()) };
@@ -63,7 +63,7 @@ impl Run<'_> {
         Ok(bytes)
     }
 
-    /// Makes a master directory and a root where there is none.
+    /// Creates the master directory and the root if they are missing.
     pub fn make_tops(&mut self) -> Done {
         for (field, flags) in [("sb_master_dir", Flags::SYSTEM), ("sb_root_dir", 0)] {
             let is_master = flags != 0;
@@ -124,7 +124,7 @@ impl Run<'_> {
         Ok(own)
     }
 
-    /// Removes names that have no business in one of the file system's directories.
+    /// Removes entries that do not belong in a system directory.
     fn prune(&mut self, at: u64, wanted: &[String]) -> Done {
         for name in self.directory(at)?.names {
             if name.name != b"."
@@ -151,7 +151,7 @@ impl Run<'_> {
         self.unless_full(directory, done)
     }
 
-    /// The inode of that name: the one that has it, one that lost it, or a new one.
+    /// The inode for a system file's name: the one that has the name, a lost inode that fits, or a new one.
     fn named(&mut self, directory: u64, name: &str, role: Role) -> Done<u64> {
         let kind = if matches!(role, Role::Journals | Role::PerNode) { Type::Directory } else { Type::File };
         let found = self.directory(directory)?.find(name.as_bytes()).map(|inum| inum.addr);
@@ -194,7 +194,7 @@ impl Run<'_> {
         Ok(at)
     }
 
-    /// Whether an inode without a name looks like one of these.
+    /// Whether a lost inode looks like a system file with this role.
     fn fits(&mut self, at: u64, role: Role) -> Done<bool> {
         let block = self.store.block(at)?;
         let dinode = Dinode::read(&block);
@@ -223,7 +223,7 @@ impl Run<'_> {
         }
     }
 
-    /// Its flag and its format say what it is.
+    /// Corrects a system inode's SYSTEM flag and payload format.
     fn mend_marks(&mut self, at: u64, role: Option<Role>) -> Done {
         let found = self.store.block(at)?;
         let mut dinode = Dinode::read(&found);

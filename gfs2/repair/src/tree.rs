@@ -1,4 +1,4 @@
-//! The pointers of an inode: one way through them for counting, for the survey and for the repair.
+//! One walk over an inode's pointer tree, used for counting, for the survey and for the repair.
 
 use std::collections::HashSet;
 
@@ -11,26 +11,26 @@ use crate::{Failure, SHARED_MAX};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     Count,
-    /// Also notes where they are.
+    /// Also records the addresses of the blocks.
     List,
-    /// Claims them.
+    /// Claims the blocks.
     Survey,
-    /// Asks, writes, and keeps them.
+    /// Asks about faults, writes repairs, and marks the blocks as kept.
     Mend,
 }
 
 pub struct Walk {
     pub mode: Mode,
-    /// Content from this block on is given up.
+    /// Data from this logical block on is discarded.
     pub end: Option<u64>,
-    /// Metadata that it came by: no way leads to one twice.
+    /// The metadata blocks visited so far. None may be reachable twice.
     visited: HashSet<u64>,
     pub blocks: u64,
-    /// The block of the content behind the last one that it has.
+    /// The logical block after the last mapped one.
     pub reached: u64,
-    /// Something was left out.
+    /// The walk had to skip something.
     pub is_flawed: bool,
-    /// Of [`Mode::List`]: blocks of the content, each with its place, and those of pointers.
+    /// For [`Mode::List`]: the data blocks with their logical positions, and the indirect blocks.
     pub content: Vec<(u64, u64)>,
     pub indirect: Vec<u64>,
 }
@@ -50,14 +50,14 @@ impl Walk {
         }
     }
 
-    /// How many blocks of the content there are before the first hole.
+    /// The number of data blocks before the first hole.
     pub fn unbroken(&self) -> usize {
         (0..).zip(&self.content).take_while(|(wanted, (place, _))| wanted == place).count()
     }
 }
 
 impl Run<'_> {
-    /// Leaves something out of a walk.
+    /// Skips a faulty part of a walk.
     pub fn leave_out(&mut self, walk: &mut Walk, wrong: Fault, remedy: &'static str) -> Done {
         walk.is_flawed = true;
         if walk.mode == Mode::Mend { self.risk(wrong, remedy) } else { Ok(()) }
@@ -80,7 +80,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// The block that a pointer names, if it is of this kind, and whether its header had to be set; or what the pointer has to name.
+    /// Reads the block that a pointer refers to, and returns it with whether its header had to be corrected. If it is not a valid
+    /// block of this kind, returns a description of what was expected.
     pub fn metadata(
         &mut self,
         walk: &mut Walk,
@@ -109,8 +110,8 @@ impl Run<'_> {
         Ok(Ok((block, is_changed)))
     }
 
-    /// Takes block `at`, which block `from` names, for the inode; `changed` is what it has to say, if that is something else than it
-    /// does. Gives where it is then; 0 if it is given up.
+    /// Claims block `at`, which block `from` points to, for the inode. `changed` is the corrected content, if it differs. Returns
+    /// the block's new address, or 0 if it is discarded.
     pub fn take(&mut self, walk: &mut Walk, from: u64, at: u64, changed: Option<&[u8]>) -> Done<u64> {
         walk.blocks += 1;
         match walk.mode {
@@ -135,7 +136,7 @@ impl Run<'_> {
         Ok(new[0])
     }
 
-    /// Goes through the content of the inode in `block`, which is block `at`.
+    /// Walks the pointer tree of the inode in `block`, which is block `at`.
     pub fn content(&mut self, walk: &mut Walk, at: u64, height: u16, block: &mut [u8]) -> Done {
         if height > 0 {
             self.branches(walk, at, &mut block[Dinode::BYTES..], height - 1, 0)?;
@@ -143,14 +144,15 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Where the blocks of an inode are.
+    /// Lists the blocks of an inode.
     pub fn list(&mut self, dinode: &Dinode, block: &[u8]) -> Done<Walk> {
         let mut walk = Walk::new(Mode::List);
         self.content(&mut walk, dinode.inum.addr, dinode.height, &mut block.to_vec())?;
         Ok(walk)
     }
 
-    /// Goes through pointers that have so many levels of others `below` them, and the content from block `first` on; whether any changed.
+    /// Walks pointers that have `below` more levels under them and map the data from block `first` on. Returns whether any
+    /// pointer changed.
     fn branches(
         &mut self,
         walk: &mut Walk,

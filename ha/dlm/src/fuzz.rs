@@ -1,4 +1,4 @@
-//! For tests/fuzz: a member that has the key, and says whatever it likes.
+//! A target for tests/fuzz: a member that has the cluster key and sends arbitrary messages.
 
 use std::time::Duration;
 
@@ -10,16 +10,16 @@ use crate::{Config, Event, Flags, LockId, Lockspace, Mode, Reply, Request};
 
 const NOW: Mono = Mono::from_nanos(1_000_000_000);
 const HONEST: [NodeId; 2] = [NodeId(1), NodeId(2)];
-/// Who lies.
+/// The misbehaving member.
 const LIAR: NodeId = NodeId(3);
-/// Frames and words that may follow from one thing that happens; more would never end.
+/// The maximum number of frames and group messages that one input may cause. More indicates an endless loop.
 const OUTPUTS_MAX: usize = 100_000;
 
 fn life(node: NodeId) -> Life {
     Life { cluster: "fuzz".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) }
 }
 
-/// Two honest members, and what their users hear.
+/// Two honest members, and the events that their users receive.
 struct World {
     machines: Vec<Lockspace>,
     place: u64,
@@ -27,7 +27,7 @@ struct World {
 }
 
 impl World {
-    /// All three are members, and those two have a lock each that goes with nothing.
+    /// Makes all three nodes members. Each honest member holds one exclusive lock.
     fn new() -> (World, Vec<LockId>) {
         let mut world = World { machines: Vec::new(), place: 0, events: Vec::new() };
         let mut all = Vec::new();
@@ -44,7 +44,7 @@ impl World {
             }
             world.carry();
         }
-        // The liar asks as an honest one would, so that it is heard.
+        // The liar requests the state as an honest member would, so that its messages are accepted.
         world.hear(LIAR, Word::Ask { number: 1 }.encode());
         let mut held = Vec::new();
         for (n, name) in [b"one", b"two"].into_iter().enumerate() {
@@ -72,7 +72,7 @@ impl World {
         self.carry();
     }
 
-    /// What they say to each other, until nobody has anything to say.
+    /// Delivers messages between the honest members until none are left.
     fn carry(&mut self) {
         let mut outputs = 0;
         let mut moved = true;
@@ -97,8 +97,9 @@ impl World {
     }
 }
 
-/// Reads `input` as what a member says: each after a byte that says to whom, and one with its length. Nothing may panic, what honest members
-/// hold stays theirs, and once the liar is gone and harmless, they get what nobody has.
+/// Reads `input` as messages from the liar, each preceded by one byte for the recipient and one for the length. Nothing may
+/// panic, and the honest members must keep their locks. After the liar has left and is fenced, they must be able to get a free
+/// lock.
 pub fn fuzz(input: &[u8]) {
     let (mut world, held) = World::new();
     let mut rest = input;
@@ -160,7 +161,7 @@ mod tests {
         });
     }
 
-    /// Something that could be said, with numbers that are often right.
+    /// A random message whose numbers are often valid.
     fn message(random: &mut SeededRandom) -> Vec<u8> {
         let modes = [None, Some(Mode::Ex), Some(Mode::Pr), Some(Mode::Nl)];
         let names: [&[u8]; 4] = [b"one", b"two", b"three", b""];
@@ -198,7 +199,7 @@ mod tests {
         said
     }
 
-    /// The same for the whole group.
+    /// A random group message.
     fn word(random: &mut SeededRandom) -> Vec<u8> {
         let node = NodeId(1 + random.below(4) as u32);
         let number = random.below(3);

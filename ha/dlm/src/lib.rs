@@ -1,5 +1,5 @@
-//! The distributed lock manager: what clustered volumes and file systems agree by. Locks with the modes and rules of VMS and of the kernel's
-//! DLM, whose masters, recovery and deadlocks are a machine without input and output.
+//! The distributed lock manager, on which clustered volumes and file systems rely. It has the lock modes and rules of VMS and of
+//! the kernel's DLM. Mastering, recovery and deadlock detection form a state machine without I/O.
 //!
 //! ```text
 //!                     Lockspace::lock, convert, unlock ──▶ Reply::Done at once, or Event::Done later
@@ -9,55 +9,69 @@
 //!   ha_node's group ─ News ─▶ handle_news: who is master of what, alike on all        poll_word ─▶ the same group
 //! ```
 //!
-//! [`Lockspace`] is one lockspace on one node, [`Dlm`] all of a node's. `core` has the tables and the rules of one master, `space` all that is
-//! between nodes, [`wire`] what they say. `plinth-bench volumes locks` measures, tests/world breaks it.
+//! [`Lockspace`] is one lockspace on one node, and [`Dlm`] holds all of a node's lockspaces. `core` has the tables and rules of
+//! one master, `space` has the protocol between nodes, and [`wire`] has its messages. `plinth-bench volumes locks` is the
+//! benchmark, and tests/world injects faults.
 //!
-//! # Who decides
+//! # Masters
 //!
-//! Each resource belongs to one of [`FAMILIES`] families, by a hash of its name, and each family has one master, which queues and grants all
-//! of its locks. *Who is master of which family is known to every member*: it changes only by news of the group, which all hear at the same
-//! place of one order. There is no directory that has to be asked. So the first lock on a name that nobody has used goes straight to who
-//! decides on it, and where that is this node, it is granted without a message. That is safe for every caller, and not only for those who
-//! know that a name is new: the master of a family is the master of all names that it will ever have, and nobody else can have granted one.
+//! A hash of its name assigns each resource to one of [`FAMILIES`] shards, which the code calls *families*. Each shard has one
+//! master, which queues and grants all of its locks. *Every member knows the master of every shard*, because masters change only
+//! through group events, which all members receive in the same order.
 //!
-//! A master gives a family to the node that uses it much more than all others. To make that worth something for file systems, whose nodes use
-//! neighbouring numbers, a lockspace can say how many bytes at the end of a name do not count ([`Config::tail`]): names that differ in them alone
-//! are one family, and whoever creates files there locks them without a message. With 0, as volumes want it, each name is on its own.
+//! There is no directory to ask. The first request for an unused name goes straight to its master, and is granted without a
+//! message if that is this node. This is safe for every caller, not only for those that know that a name is new: a shard's master
+//! is the master of every name that the shard will ever contain, so no other node can have granted a lock on it.
+//!
+//! A master hands a shard over to a node that uses it much more than all others. File system nodes use neighbouring block
+//! numbers, so a lockspace can exclude the last bytes of each name from the hash ([`Config::tail`]). Names that differ only in
+//! those bytes share a shard, and a node that creates files there locks them without a message. With 0, which volumes use, each
+//! name is hashed in full.
 //!
 //! # Epochs
 //!
-//! Each of the group's news is an epoch, counted alike by all members. A frame carries the one that its sender had come to. Who has not come that
-//! far keeps the frame until it has; and a message about a family has no effect if it is older than the family's present master. With both,
-//! the two ends of a message always mean the same master, however late either hears of a change.
+//! Each group event starts an epoch, which all members count alike. A frame carries its sender's epoch. A receiver that has not
+//! reached that epoch buffers the frame until it has. A message about a shard has no effect if it predates the shard's current
+//! master. Together, these rules ensure that sender and receiver always mean the same master, however late either learns of a
+//! change.
 //!
 //! # Recovery
 //!
-//! Where a master is lost, the same news name the next one on all members, and each tells it what it holds and what it waits for
-//! (`space::recovery`). Only families of lost masters are rebuilt. In all others locks are granted as ever, and what a lost node had there stays
-//! its own until it is harmless. A rebuilt family waits for that too, since nobody else knows what its last master had granted to itself.
+//! When a master fails, the same event determines its successor on all members, and each member reports its granted and waiting
+//! locks to the successor (`space::recovery`). Only the shards of failed masters are rebuilt. Other shards keep granting, and a
+//! failed node's locks in them remain until it is fenced. A rebuilt shard also waits for the fencing, because no other node knows
+//! what the previous master had granted to itself.
 //!
-//! What was under way is told to the next master again, and counts once: an answer of the last one is older than the present one, and
-//! has no effect. What a lock gives up it gives up at once, before any master hears of it, so that a rebuilt master never finds two rights
-//! that exclude each other: each right that somebody relies on was granted, and went with all others at that time. Two cases are different,
-//! since there the *old* right ends at the master before the holder hears of it: a conversion between PR and CW, and one that says CONVDEADLK.
-//! Who asks for the first relies on no more than CR until it is answered, and for the second on NL.
+//! Requests in flight are resent to the new master and take effect once, because a reply from the previous master predates the
+//! current one and is ignored. A down-conversion or unlock takes effect on the holder immediately, before any master learns of
+//! it. A rebuilt master therefore never finds two conflicting modes: each mode that a holder relies on was granted, and was
+//! compatible with all others at that time.
 //!
-//! A value block survives with whoever has read it and excluded writers since, or with the last master if that lives. Else it is what the
-//! newest holder knows, and its readers hear that it may not be the last one (VALNOTVALID). A name that nobody has a lock of is kept for ten
-//! seconds; for as long after the loss of its master, who uses a new name hears the same, since it may not be new.
+//! There are two exceptions, in which the *old* mode ends at the master before the holder learns of it: a conversion between PR
+//! and CW, and a conversion with CONVDEADLK. Until the reply arrives, the holder may rely only on CR in the first case, and on NL
+//! in the second.
 //!
-//! # What may be relied on
+//! A value block survives if the previous master is alive, or if a holder has read it and has excluded writers since. Otherwise
+//! the newest value that any holder knows is used, and readers are told that it may be outdated (VALNOTVALID). A resource without
+//! locks is retained for ten seconds. For the same time after a master fails, a new resource in its shards also reports
+//! VALNOTVALID, because it may not really be new.
 //!
-//! While a node may act ([`Lockspace::handle_lease`]) nobody else has what excludes its locks. Without quorum nothing is granted, and requests are
-//! refused with that reason ([`Refusal::NoQuorum`]). NOQUEUE never waits for another holder, and not for a fencing; it does wait for a master
-//! that may not act, so that [`Status::Again`] says that somebody has the lock or wants it, or that a lost node may have it. Each request that
-//! was taken ends once, by a [`Reply::Done`] or an [`Event::Done`].
+//! # Guarantees
 //!
-//! # How it is driven
+//! While a node holds a valid lease ([`Lockspace::handle_lease`]), no other node holds a lock that conflicts with one of its own.
+//! Without quorum, nothing is granted, and requests are refused with that reason ([`Refusal::NoQuorum`]).
 //!
-//! The engine passes the group's news, the lease each time that it is longer, and frames; and after each call takes out frames, words and
-//! events. All that was asked for until then travels together. Connections between members carry frames in order; where one ends, the engine calls
-//! [`Lockspace::handle_end`] before anything of the next one comes or goes, and the two nodes tell each other anew what they have.
+//! NOQUEUE never waits for another holder or for fencing, but it does wait for a master without a valid lease. [`Status::Again`]
+//! therefore means that another holder has the lock or wants it, or that a failed node may have it.
+//!
+//! Each accepted request completes exactly once, with a [`Reply::Done`] or an [`Event::Done`].
+//!
+//! # Driving the state machine
+//!
+//! The engine passes in group events, each extension of the lease, and frames. After each call, it polls for frames, group
+//! messages and events. All requests made until then are sent as one batch. Connections between members deliver frames in order.
+//! When a connection ends, the engine calls [`Lockspace::handle_end`] before it sends or receives anything on the next one, and
+//! the two nodes report their locks to each other again.
 
 mod core;
 #[cfg(feature = "fuzzing")]

@@ -1,4 +1,4 @@
-//! Who is in a lockspace, and what is on its way to and from each.
+//! The members of a lockspace, and the frames queued to and from each.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,24 +6,24 @@ use base::{Life, NODES_MAX, NodeId};
 
 use crate::wire::{self, BadFrame, Message};
 
-/// Lives of nodes that may have locks: members, and those of before that are not harmless yet.
+/// The maximum number of incarnations that may hold locks: current members, and former members that are not fenced yet.
 pub(crate) const LIVES_MAX: usize = 64;
 const _: () = assert!(LIVES_MAX > 2 * NODES_MAX && LIVES_MAX <= u64::BITS as usize);
-/// Bytes from one node that wait until this one has heard what it had heard.
+/// The maximum number of bytes buffered from a node that is in a later epoch than this one.
 pub const AHEAD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// One that may have locks.
+/// An incarnation that may hold locks.
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
     pub node: NodeId,
-    /// Which life it was that was lost.
+    /// The incarnation, if it has failed.
     pub life: Option<Life>,
     pub is_lost: bool,
-    /// It knows who is master of what. Nobody has to do with it before.
+    /// The member knows the master of each shard. Until then, no other member involves it.
     pub knows: bool,
-    /// It is about to leave, and takes no families.
+    /// The member is about to leave, and takes no more shards.
     pub leaves: bool,
-    /// Its last question.
+    /// The number of the member's last state request.
     pub asked: u64,
 }
 
@@ -33,29 +33,29 @@ impl Member {
     }
 }
 
-/// The way to and from a node.
+/// The ordered channel to and from one node.
 #[derive(Debug, Default)]
 pub(crate) struct Link {
-    /// Since which epoch the two talk. What was written before is not heard.
+    /// The epoch in which the link was opened. Frames from earlier epochs are ignored.
     pub since: Option<u64>,
-    /// Something was lost since.
+    /// Frames may have been lost since the link was opened.
     pub is_broken: bool,
     out: VecDeque<Vec<u8>>,
     /// The epoch of the last frame.
     last: u64,
-    /// What came too early, and whether nothing was lost before it.
+    /// Frames from later epochs, each with whether the link was still unbroken when it arrived.
     ahead: VecDeque<(bool, Vec<u8>)>,
     ahead_bytes: usize,
 }
 
 impl Link {
-    /// Begins to talk, or does so anew.
+    /// Opens or reopens the link.
     pub fn open(&mut self, epoch: u64) {
         (self.since, self.is_broken) = (Some(epoch), false);
         self.out.clear();
     }
 
-    /// Nothing goes and nothing is heard. What was kept may be for the next stay: who sent it may have heard of that before.
+    /// Stops sending and receiving. Buffered frames are kept, because their sender may already have seen this node's next join.
     pub fn close(&mut self) {
         self.since = None;
         self.out.clear();
@@ -79,18 +79,19 @@ impl Link {
         self.out.pop_front()
     }
 
-    /// The connection ended: what came over it counts, and what comes over the next one does not, until both begin anew.
+    /// Records that the connection has ended. Frames received so far count, but frames on the next connection do not until both
+    /// sides reopen the link.
     pub fn end(&mut self) {
         self.out.clear();
         self.is_broken = self.since.is_some();
     }
 
-    /// Whether that is heard which comes now, and was written then.
+    /// Whether a frame that arrives now and was sent in `epoch` is accepted.
     pub fn hears(&self, epoch: u64) -> bool {
         !self.is_broken && self.has_met(epoch)
     }
 
-    /// Whether the two have talked since then.
+    /// Whether the link has been open since `epoch` or earlier.
     pub fn has_met(&self, epoch: u64) -> bool {
         self.since.is_some_and(|since| since <= epoch)
     }
@@ -99,7 +100,7 @@ impl Link {
         !self.ahead.is_empty()
     }
 
-    /// Keeps what cannot be understood yet.
+    /// Buffers a frame from a later epoch.
     pub fn keep(&mut self, frame: &[u8]) -> Result<(), BadFrame> {
         if self.ahead_bytes + frame.len() > AHEAD_BYTES_MAX {
             return Err(BadFrame::Ahead(self.ahead_bytes));
@@ -109,7 +110,7 @@ impl Link {
         Ok(())
     }
 
-    /// The next frame that can be, now that this node has come to `epoch`.
+    /// The next buffered frame that can be processed now that this node has reached `epoch`.
     pub fn take_ahead(&mut self, epoch: u64) -> Option<Vec<u8>> {
         loop {
             let (_, first) = self.ahead.front()?;
@@ -126,7 +127,7 @@ impl Link {
     }
 }
 
-/// All of them. The first one is this node.
+/// All members. The first is this node.
 #[derive(Debug)]
 pub(crate) struct Members {
     pub all: Vec<Option<Member>>,
@@ -142,12 +143,12 @@ impl Members {
         self.all.get(usize::from(who))?.as_ref()
     }
 
-    /// With their numbers.
+    /// All members with their holder numbers.
     pub fn iter(&self) -> impl Iterator<Item = (u8, &Member)> {
         self.all.iter().enumerate().filter_map(|(who, member)| Some((who as u8, member.as_ref()?)))
     }
 
-    /// The present life of a node.
+    /// The holder number of a node's current incarnation.
     pub fn find(&self, node: NodeId) -> Option<u8> {
         self.iter().find(|(_, m)| m.node == node && !m.is_lost).map(|(who, _)| who)
     }
@@ -156,7 +157,7 @@ impl Members {
         self.all.iter_mut().flatten().find(|m| m.node == node && !m.is_lost)
     }
 
-    /// Another life. None: there are too many, which the cluster's own limit excludes.
+    /// Adds an incarnation. Returns `None` if there are too many, which the cluster's own limit prevents.
     pub fn add(&mut self, member: Member) -> Option<u8> {
         let free = self.all.iter().position(Option::is_none).unwrap_or(self.all.len());
         if free >= LIVES_MAX {
@@ -169,7 +170,7 @@ impl Members {
         Some(free as u8)
     }
 
-    /// Present members that know who is master of what, by node.
+    /// The current members that know the shards' masters, sorted by node ID.
     pub fn knowing(&self) -> Vec<NodeId> {
         let mut all: Vec<NodeId> =
             self.iter().filter(|(_, m)| m.knows && !m.is_lost).map(|(_, m)| m.node).collect();
@@ -177,7 +178,7 @@ impl Members {
         all
     }
 
-    /// Those of them that may be masters: who stays, if anybody does.
+    /// The members of `knowing` that may become masters: those that are not leaving, unless all are.
     pub fn lasting(&self) -> Vec<NodeId> {
         let mut all = self.knowing();
         let leaves = |id: &NodeId| self.iter().any(|(_, m)| m.node == *id && !m.is_lost && m.leaves);
@@ -187,7 +188,7 @@ impl Members {
         all
     }
 
-    /// A bit for each of those.
+    /// A bitmask of the members that `which` selects.
     pub fn bits(&self, which: impl Fn(&Member) -> bool) -> u64 {
         self.iter().filter(|(_, m)| which(m)).fold(0, |bits, (who, _)| bits | 1 << who)
     }

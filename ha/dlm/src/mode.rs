@@ -1,12 +1,12 @@
-//! The six modes of a lock, what they allow beside each other, and what becomes of the value block between two of them.
+//! The six lock modes, their compatibility, and the effect of a conversion on the value block.
 
 use serde::{Deserialize, Serialize};
 
-/// What a holder may do, and lets others do. The numbers are those of the kernel's DLM.
+/// A lock mode. The numbers are those of the kernel's DLM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum Mode {
-    /// Null: interest, and no right.
+    /// Null: registers interest, but grants no access.
     Nl,
     /// Concurrent read.
     Cr,
@@ -14,7 +14,7 @@ pub enum Mode {
     Cw,
     /// Protected read: shared.
     Pr,
-    /// Protected write: reads of others go on.
+    /// Protected write: others may still read concurrently.
     Pw,
     /// Exclusive.
     Ex,
@@ -22,22 +22,22 @@ pub enum Mode {
 
 use Mode::*;
 
-/// What happens to the value block when a lock gets another mode.
+/// What happens to the value block when a lock changes its mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueUse {
-    /// The holder gets the resource's.
+    /// The holder receives the resource's value.
     Read,
-    /// The resource gets the holder's.
+    /// The holder's value is written to the resource.
     Write,
-    /// Neither.
+    /// The value is neither read nor written.
     Nothing,
 }
 
 impl Mode {
-    /// All of them, weakest first.
+    /// All modes, weakest first.
     pub const ALL: [Mode; 6] = [Nl, Cr, Cw, Pr, Pw, Ex];
 
-    /// The modes that may not be held beside this one, a bit for each.
+    /// A bitmask of the modes that conflict with this one.
     pub const fn conflicts(self) -> u8 {
         const fn of(modes: &[Mode]) -> u8 {
             let (mut bits, mut n) = (0, 0);
@@ -57,17 +57,17 @@ impl Mode {
         }
     }
 
-    /// Whether both may be held at a time.
+    /// Whether both modes may be held at the same time.
     pub const fn is_compatible(self, other: Mode) -> bool {
         self.conflicts() & 1 << other as u8 == 0
     }
 
-    /// Whether who goes from here to `to` only gives up: nobody can be in the way. PR and CW are neither above nor below each other.
+    /// Whether converting to `to` is a down-conversion, which nothing can block. Neither PR nor CW is below the other.
     pub const fn gives_up(self, to: Mode) -> bool {
         to.conflicts() & !self.conflicts() == 0
     }
 
-    /// What a change from `held` (none: a new lock) to `wanted` does with the value block.
+    /// The effect on the value block of a change from `held` to `wanted`. `held` is `None` for a new lock.
     pub const fn value_use(held: Option<Mode>, wanted: Mode) -> ValueUse {
         match held {
             Some(Ex) => ValueUse::Write,
@@ -78,12 +78,12 @@ impl Mode {
         }
     }
 
-    /// Whether who holds it may write the value block.
+    /// Whether a holder of this mode may write the value block.
     pub const fn writes(self) -> bool {
         matches!(self, Pw | Ex)
     }
 
-    /// As `dlm_tool lockdump` has it.
+    /// The mode's name as `dlm_tool lockdump` prints it.
     pub const fn name(self) -> &'static str {
         match self {
             Nl => "NL",
@@ -96,14 +96,14 @@ impl Mode {
     }
 }
 
-/// What is asked for beside the mode. The numbers are those of the kernel's DLM.
+/// The flags of a request. The numbers are those of the kernel's DLM.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Flags(pub u32);
 
 macro_rules! flags {
     ($($(#[doc = $doc:literal])+ $name:ident = $bits:literal;)*) => {
         impl Flags {
-            /// Nothing beside the mode.
+            /// No flags.
             pub const NONE: Flags = Flags(0);
             $($(#[doc = $doc])+ pub const $name: Flags = Flags($bits);)*
         }
@@ -111,57 +111,57 @@ macro_rules! flags {
 }
 
 flags! {
-    /// Not granted at once: refused with [`crate::Status::Again`].
+    /// If the lock cannot be granted immediately, refuse it with [`crate::Status::Again`].
     NOQUEUE = 0x1;
-    /// The value block is read or written.
+    /// Read or write the value block.
     VALBLK = 0x8;
-    /// A conversion that waits behind those that wait already, though it could be granted in its place.
+    /// Queue this conversion behind those that are already waiting, even if it could be granted.
     QUECVT = 0x10;
-    /// Who gives up PW or EX says that the value block is worth nothing.
+    /// Invalidate the value block when releasing PW or EX.
     IVVALBLK = 0x20;
-    /// A conversion that can never be granted as it is gives up its old mode, instead of failing with [`crate::Status::Deadlock`].
+    /// Resolve a conversion deadlock by dropping this lock's old mode, instead of failing with [`crate::Status::Deadlock`].
     CONVDEADLK = 0x40;
     /// The lock outlives its process, as an orphan.
     PERSISTENT = 0x80;
-    /// Its process does other things while it waits: it is in no deadlock.
+    /// Ignore this wait in deadlock detection, because the process continues with other work.
     NODLCKWT = 0x100;
-    /// Its process gives it up when it is told to: nobody is in a deadlock by it.
+    /// Ignore this holder in deadlock detection, because the process releases the lock when it is notified.
     NODLCKBLK = 0x200;
-    /// A new NL lock that nobody in the queues holds up.
+    /// Grant a new NL lock regardless of the queues.
     EXPEDITE = 0x400;
-    /// With NOQUEUE: who is in the way is told.
+    /// With NOQUEUE, still notify the blocking holders.
     NOQUEUEBAST = 0x800;
-    /// First in the queue.
+    /// Queue the request at the head.
     HEADQUE = 0x1000;
-    /// Granted as soon as it can be, whoever waits before it.
+    /// Grant the request as soon as possible, regardless of the queue order.
     NOORDER = 0x2000;
-    /// Takes over a lock that its process left behind.
+    /// Adopt a lock that its process left behind.
     ORPHAN = 0x4000;
-    /// PR, where the mode that is asked for cannot be had at once.
+    /// Accept PR if the requested mode cannot be granted immediately.
     ALTPR = 0x8000;
-    /// CW, where the mode that is asked for cannot be had at once.
+    /// Accept CW if the requested mode cannot be granted immediately.
     ALTCW = 0x1_0000;
-    /// An unlock that ends whatever the lock waits for.
+    /// Unlock even if the lock has a pending request, and end that request.
     FORCEUNLOCK = 0x2_0000;
 }
 
 impl Flags {
-    /// Whether all of `flags` are there.
+    /// Whether all of `flags` are set.
     pub const fn has(self, flags: Flags) -> bool {
         self.0 & flags.0 == flags.0
     }
 
-    /// Both.
+    /// The union with `flags`.
     pub const fn with(self, flags: Flags) -> Flags {
         Flags(self.0 | flags.0)
     }
 
-    /// These without `flags`.
+    /// These flags without `flags`.
     pub const fn without(self, flags: Flags) -> Flags {
         Flags(self.0 & !flags.0)
     }
 
-    /// The other mode that is taken as well.
+    /// The alternate mode that these flags accept instead of `wanted`.
     pub(crate) fn other_mode(self, wanted: Mode) -> Option<Mode> {
         if self.has(Flags::ALTPR) && wanted != Pr {
             Some(Pr)

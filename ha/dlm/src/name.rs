@@ -1,13 +1,13 @@
-//! Names of resources, and the family that a name belongs to.
+//! Resource names, and their mapping to shards.
 
 use std::fmt;
 
-/// Bytes of a resource's name.
+/// The maximum length of a resource's name in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
-/// Families of resources; all resources of one have the same master.
+/// The number of shards. All resources of a shard have the same master.
 pub const FAMILIES: usize = 8192;
 
-/// The name of a resource: 1 to [`NAME_BYTES_MAX`] bytes, any.
+/// The name of a resource: 1 to [`NAME_BYTES_MAX`] arbitrary bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Name {
     bytes: [u8; NAME_BYTES_MAX],
@@ -15,7 +15,7 @@ pub struct Name {
 }
 
 impl Name {
-    /// None where it has no bytes, or too many.
+    /// Returns `None` if the name is empty or too long.
     pub fn new(name: &[u8]) -> Option<Name> {
         let mut bytes = [0; NAME_BYTES_MAX];
         if name.is_empty() {
@@ -25,7 +25,7 @@ impl Name {
         Some(Name { bytes, len: name.len() as u8 })
     }
 
-    /// Its bytes.
+    /// The name's bytes.
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes[..usize::from(self.len)]
     }
@@ -43,7 +43,7 @@ impl fmt::Display for Name {
     }
 }
 
-/// The same on all nodes and in all releases: masters are found by it.
+/// The hash that determines a name's master. It must be the same on all nodes and in all releases.
 pub(crate) fn hash(bytes: &[u8]) -> u64 {
     const K: u64 = 0x9e37_79b9_7f4a_7c15;
     let mut h = bytes.len() as u64 ^ K;
@@ -63,7 +63,7 @@ pub(crate) fn hash(bytes: &[u8]) -> u64 {
     h
 }
 
-/// The family of a name: those whose names differ in the last `tail` bytes alone are of one.
+/// The shard of a name. Names that differ only in their last `tail` bytes share a shard.
 pub(crate) fn family(name: &[u8], tail: u8) -> u16 {
     let kept = name.len().saturating_sub(usize::from(tail)).max(1).min(name.len());
     (hash(&name[..kept]) % FAMILIES as u64) as u16
@@ -86,9 +86,9 @@ mod tests {
         let name = |n: u32| format!("       2{n:>16x}");
         let families = |tail| (0..4096).map(|n| family(name(n).as_bytes(), tail)).collect::<BTreeSet<_>>();
         assert_eq!(families(3).len(), 1);
-        // 4096 of 8192: about 3200 have somebody.
+        // 4096 names in 8192 shards should occupy about 3200 of them.
         assert!(families(0).len() > 3000, "{}", families(0).len());
-        // It is part of what nodes of different releases have to agree on.
+        // Nodes of different releases must agree on this mapping.
         assert_eq!([family(b"V_vg0", 0), family(b"x", 4)], [family(b"V_vg0", 0), family(b"x", 0)]);
     }
 }

@@ -1,4 +1,4 @@
-//! The lockspaces of one node: they share its connections, and each has a group of its own.
+//! The lockspaces of one node. They share its connections, and each has its own group.
 
 use std::collections::BTreeMap;
 
@@ -9,38 +9,38 @@ use crate::space::{Config, Lockspace};
 use crate::types::{Change, Event};
 use crate::wire::{self, BadFrame};
 
-/// Lockspaces of one node.
+/// The maximum number of lockspaces per node.
 pub const LOCKSPACES_MAX: usize = ha_node::group::GROUPS_MAX;
-/// Bytes of a lockspace's name.
+/// The maximum length of a lockspace's name in bytes.
 pub const LOCKSPACE_BYTES_MAX: usize = 64;
 
 const GROUP: &str = "dlm:ls:";
 
-/// The group that a lockspace stands on.
+/// The name of a lockspace's group.
 pub fn group_name(lockspace: &str) -> String {
     [GROUP, lockspace].concat()
 }
 
-/// The number of a lockspace: the CRC-32 of its group's name with the 0 that ends it in C, as `dlm_tool ls` shows it.
+/// The ID of a lockspace as `dlm_tool ls` shows it: the CRC-32 of its group's name, including the terminating NUL.
 pub fn lockspace_id(lockspace: &str) -> u32 {
     ![GROUP, lockspace, "\0"].iter().fold(!0, |sum, part| base::crc32::extend(sum, part.as_bytes()))
 }
 
-/// Why a node does not come to a lockspace.
+/// The reason why a node cannot join a lockspace.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
-    /// Empty, or too long.
+    /// The name is empty or too long.
     #[error("{0:?} cannot be the name of a lockspace: it has 1 to {LOCKSPACE_BYTES_MAX} bytes")]
     Name(String),
-    /// It is there, or another one whose name has the same number.
+    /// The node has already joined this lockspace, or another one with the same ID.
     #[error("lockspace {0} is there already")]
     Joined(String),
-    /// [`LOCKSPACES_MAX`]
+    /// The node already has [`LOCKSPACES_MAX`] lockspaces.
     #[error("this node has {LOCKSPACES_MAX} lockspaces already")]
     TooMany,
 }
 
-/// See the module.
+/// All lockspaces of one node. Routes frames and group events to them.
 #[derive(Debug)]
 pub struct Dlm {
     me: NodeId,
@@ -48,12 +48,13 @@ pub struct Dlm {
 }
 
 impl Dlm {
-    /// Without any lockspace.
+    /// Creates a lock manager without any lockspace.
     pub fn new(me: NodeId) -> Dlm {
         Dlm { me, all: BTreeMap::new() }
     }
 
-    /// Another lockspace. It can be used from [`Event::Joined`] on, which follows from the news of its group. For `tail` see [`Config::tail`].
+    /// Adds a lockspace. It is usable after [`Event::Joined`], which follows from the events of its group. For `tail`, see
+    /// [`Config::tail`].
     pub fn join(&mut self, name: &str, tail: u8) -> Result<(), JoinError> {
         if name.is_empty() || name.len() > LOCKSPACE_BYTES_MAX {
             return Err(JoinError::Name(name.to_owned()));
@@ -70,22 +71,22 @@ impl Dlm {
         Ok(())
     }
 
-    /// This node parts from its group, or was never in it.
+    /// Removes a lockspace, because this node is leaving its group or never joined it.
     pub fn part(&mut self, name: &str) {
         self.all.remove(&lockspace_id(name));
     }
 
-    /// A lockspace, to ask it for locks.
+    /// The lockspace with this name, for making lock requests.
     pub fn lockspace(&mut self, name: &str) -> Option<&mut Lockspace> {
         self.all.get_mut(&lockspace_id(name)).map(|(_, machine)| machine)
     }
 
-    /// Each with its name, its number and its last change: `dlm_tool ls`.
+    /// Each lockspace's name, ID and last membership change, for `dlm_tool ls`.
     pub fn list(&self) -> Vec<(&str, u32, Change)> {
         self.all.iter().map(|(id, (name, machine))| (name.as_str(), *id, machine.change())).collect()
     }
 
-    /// What a group hears.
+    /// Handles an event of a lockspace's group.
     pub fn handle_news(&mut self, now: Mono, group: &str, news: &News) {
         let mut all = self.all.values_mut();
         if let Some((_, machine)) = all.find(|(name, _)| group.strip_prefix(GROUP) == Some(name)) {
@@ -93,24 +94,24 @@ impl Dlm {
         }
     }
 
-    /// Until when this node may act.
+    /// Sets the time at which this node's lease expires.
     pub fn handle_lease(&mut self, now: Mono, until: Mono) {
         self.all.values_mut().for_each(|(_, machine)| machine.handle_lease(now, until));
     }
 
-    /// What a member sent, in order. An error: the connection to it has to end.
+    /// Handles the next frame from a member. After an error, the caller must close the connection to that member.
     pub fn handle_frame(&mut self, now: Mono, from: NodeId, frame: &[u8]) -> Result<(), BadFrame> {
         let (id, _) = wire::read_head(frame)?;
-        // One that this node left meanwhile needs no answer.
+        // A frame for a lockspace that this node has left needs no reply.
         self.all.get_mut(&id).map_or(Ok(()), |(_, machine)| machine.handle_frame(now, from, frame))
     }
 
-    /// Whether more may come from a node. Until then its connection is not read.
+    /// Whether more frames from a node can be accepted. While this is false, its connection is not read.
     pub fn takes_frames(&self, from: NodeId) -> bool {
         self.all.values().all(|(_, machine)| machine.takes_frames(from))
     }
 
-    /// The connection to a node ended.
+    /// Handles the end of the connection to a node.
     pub fn handle_end(&mut self, now: Mono, peer: NodeId) {
         self.all.values_mut().for_each(|(_, machine)| machine.handle_end(now, peer));
     }
@@ -120,22 +121,22 @@ impl Dlm {
         self.all.values().map(|(_, machine)| machine.next_deadline()).min().unwrap_or(Mono::NEVER)
     }
 
-    /// Time passed.
+    /// Handles expired timers.
     pub fn tick(&mut self, now: Mono) {
         self.all.values_mut().for_each(|(_, machine)| machine.tick(now));
     }
 
-    /// What is to be sent to a member, in order.
+    /// The next frame to send, with its recipient.
     pub fn poll_frame(&mut self) -> Option<(NodeId, Vec<u8>)> {
         self.all.values_mut().find_map(|(_, machine)| machine.poll_frame())
     }
 
-    /// What is to be said to which group, in order.
+    /// The next message to broadcast, with its group.
     pub fn poll_word(&mut self) -> Option<(String, Vec<u8>)> {
         self.all.values_mut().find_map(|(name, machine)| Some((group_name(name), machine.poll_word()?)))
     }
 
-    /// What users of which lockspace are to hear, in order.
+    /// The next event for users, with its lockspace.
     pub fn poll_event(&mut self) -> Option<(&str, Event)> {
         self.all.values_mut().find_map(|(name, machine)| Some((name.as_str(), machine.poll_event()?)))
     }

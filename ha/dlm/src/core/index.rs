@@ -1,10 +1,11 @@
-//! Finds resources by the hash of their name: open addressing, four bytes a place, the names stay with the resources.
+//! A hash table of resources by name. It uses open addressing with four bytes per slot, because the names are stored in the
+//! resources.
 
 use super::{NONE, Resource};
 
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    /// A power of two, at most three quarters of them taken.
+    /// The slots. Their number is a power of two, and at most three quarters are in use.
     places: Vec<u32>,
     count: usize,
 }
@@ -48,7 +49,7 @@ impl Index {
         self.places[at] = r;
     }
 
-    /// Whoever stands behind the empty place and would be found through it moves up.
+    /// Removes an entry, and shifts back the later entries whose probe sequences pass through its slot.
     pub fn remove(&mut self, hash: u32, r: u32, resources: &[Resource]) {
         let mask = self.mask();
         let mut hole = hash as usize & mask;

@@ -1,8 +1,8 @@
-//! Tables of resources and locks. What a master decides with them is in `rules`.
+//! The tables of resources and locks. A master's decisions are in `rules`.
 //!
-//! Locks and resources are values in two vectors that point at each other by number, so that a lock and its unlock allocate nothing once
-//! there was one as large; a freed place is used again first. Resources are found by their name in `index`, and each family has a list
-//! of its own, since masters change by families.
+//! Locks and resources are stored in two vectors and refer to each other by index. Freed slots are reused first, so locking and
+//! unlocking allocate nothing once the vectors have grown. `index` finds resources by name. Each shard (a *family* in the code)
+//! has its own list of resources, because mastership moves shard by shard.
 
 mod index;
 mod rules;
@@ -18,30 +18,30 @@ use crate::mode::{Flags, Mode};
 use crate::name::{FAMILIES, Name, hash};
 use index::Index;
 
-/// Bytes of a value block.
+/// The size of a value block in bytes.
 pub const VALUE_BYTES: usize = 32;
-/// Resources that are kept though nobody has a lock of them; the oldest ones go first.
+/// The maximum number of resources that are retained without any lock. The oldest are dropped first.
 pub const IDLE_MAX: usize = 1 << 20;
-/// No lock, no resource.
+/// The null index for locks and resources.
 pub(crate) const NONE: u32 = u32::MAX;
-/// The holder of locks of this node; others have the number of their life.
+/// The holder number of this node's locks. Other holders are numbered by their incarnation's slot.
 pub(crate) const ME: u8 = 0;
 
-/// No value was written that often.
+/// The limit for a value block's sequence number. No real value is written this often.
 pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
 /// A value block as one node knows it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Value {
-    /// Counts what was written: the greater one is the newer one.
+    /// The sequence number, which counts writes. A greater number means a newer value.
     pub number: u64,
-    /// Whether it is what was written last.
+    /// Whether this is known to be the last value written.
     pub valid: bool,
-    /// The bytes.
+    /// The content of the value block.
     pub bytes: [u8; VALUE_BYTES],
 }
 
-/// Locks of one resource in one state, in order.
+/// One queue of a resource's locks, as a linked list.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct List {
     pub head: u32,
@@ -56,43 +56,43 @@ impl List {
     }
 }
 
-/// Families take the lower half.
+/// The index uses the upper half of the hash, because the lower half selects the shard.
 fn place_of(name: &[u8]) -> u32 {
     (hash(name) >> 32) as u32
 }
 
-/// Where a lock stands.
+/// The queue that a lock is in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Queue {
     Granted,
     Converting,
     Waiting,
-    /// In none: it was just made, or its place is free.
+    /// The lock is in no queue, because it is new or its slot is free.
     Nowhere,
 }
 
-/// What a lock of this node waits for its master to do.
+/// The request for which one of this node's locks awaits its master's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Pending {
     Nothing,
     Request,
     Convert,
-    /// A conversion that has taken effect here: the lock only gives up.
+    /// A down-conversion, which has already taken effect on this node.
     Release,
     Unlock,
 }
 
-/// Of a lock: it gave up its old mode for a conversion.
+/// A lock mark: the lock lost its old mode during a conversion.
 pub(crate) const DEMOTED: u8 = 1;
-/// It got the other mode that it takes.
+/// The lock was granted its alternate mode.
 pub(crate) const ALTMODE: u8 = 2;
-/// It is not to wait any more, as soon as it is known what it has.
+/// The lock's request is to be cancelled as soon as its granted mode is known.
 pub(crate) const CANCELLED: u8 = 4;
-/// What it gives up wrote the value block.
+/// The lock's pending down-conversion or unlock wrote the value block.
 pub(crate) const WROTE: u8 = 8;
-/// Its process is gone.
+/// The lock's process has exited.
 pub(crate) const ORPHANED: u8 = 16;
 
 #[derive(Clone, Debug)]
@@ -100,15 +100,15 @@ pub(crate) struct Lock {
     pub resource: u32,
     pub next: u32,
     pub previous: u32,
-    /// How often the place was used: tells a lock from those before it.
+    /// Counts the uses of this slot, to distinguish the lock from earlier ones.
     pub generation: u32,
-    /// By its holder's count.
+    /// The ID that the holder's node assigned.
     pub id: u64,
-    /// The caller's, of what is under way.
+    /// The caller's token for the request in flight.
     pub token: u64,
-    /// When it came to its queue.
+    /// When the lock entered its queue.
     pub since: Mono,
-    /// Number of the last thing that was asked of it.
+    /// The sequence number of the last request on the lock.
     pub op: u32,
     pub pid: u32,
     pub flags: Flags,
@@ -116,7 +116,7 @@ pub(crate) struct Lock {
     pub queue: Queue,
     pub mode: Option<Mode>,
     pub wanted: Mode,
-    /// The strongest mode for which the holder was told that it is in the way.
+    /// The strongest mode for which the holder has received a blocking notification.
     pub told: Option<Mode>,
     pub marks: u8,
     pub pending: Pending,
@@ -128,35 +128,35 @@ pub(crate) struct Resource {
     pub family: u16,
     hash: u32,
     pub lists: [List; 3],
-    /// Locks by the mode that they hold.
+    /// The number of locks that hold each mode.
     pub held: [u32; 6],
     pub value: Value,
-    /// While it is rebuilt: its last master said what the value is.
+    /// During a rebuild: the previous master has reported the value.
     pub known: bool,
-    /// It has to be looked at once grants are allowed again.
+    /// The resource must be reexamined once grants are allowed again.
     pub stalled: bool,
     next: u32,
     previous: u32,
-    /// Since when it has no locks, and its neighbours of whom that is true.
+    /// Since when the resource has had no locks, and its neighbours in the idle list.
     idle: Mono,
     idle_next: u32,
     idle_previous: u32,
 }
 
-/// What a master may do for a family at the moment.
+/// Whether a master may currently grant locks in a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Door {
-    /// Grant.
+    /// Grants are allowed.
     Open,
-    /// Nothing: this node may not act.
+    /// No grants, because this node has no valid lease.
     Shut,
-    /// Nothing: not all holders have said what they have.
+    /// No grants, because not all holders have reported their locks.
     Rebuilt,
-    /// The same, and the rest of them are lost: it takes as long as their fencing.
+    /// No grants, and the holders that have not reported have failed, so the rebuild lasts until they are fenced.
     Fenced,
 }
 
-/// What a holder is told.
+/// A notification for a holder.
 #[derive(Clone, Debug)]
 pub(crate) enum Effect {
     Done(Done),
@@ -167,7 +167,7 @@ pub(crate) enum Effect {
         family: u16,
         mode: Mode,
     },
-    /// A conversion gave up its old mode, and still waits.
+    /// A conversion has lost its old mode, and is still waiting.
     Demoted {
         who: u8,
         id: u64,
@@ -175,7 +175,7 @@ pub(crate) enum Effect {
     },
 }
 
-/// The end of what was asked.
+/// The completion of a request.
 #[derive(Clone, Debug)]
 pub(crate) struct Done {
     pub who: u8,
@@ -184,10 +184,10 @@ pub(crate) struct Done {
     pub family: u16,
     pub op: u32,
     pub status: crate::Status,
-    /// What the lock holds now.
+    /// The mode that the lock now holds.
     pub mode: Option<Mode>,
     pub marks: u8,
-    /// The caller wants to read it.
+    /// The caller wants to read the value block.
     pub reads: bool,
     pub value: Value,
 }
@@ -197,30 +197,30 @@ pub(crate) struct Core {
     pub locks: Vec<Lock>,
     free_lock: u32,
     pub lock_count: usize,
-    /// Of those, this node's.
+    /// How many of the locks belong to this node.
     pub own_count: usize,
-    /// Of all, those that wait.
+    /// How many of the locks are waiting or converting.
     pub waiting_count: usize,
     pub resources: Vec<Resource>,
     free_resource: u32,
     pub resource_count: usize,
     index: Index,
-    /// The first resource of each family.
+    /// The first resource of each shard.
     families: Vec<u32>,
-    /// Resources without locks, longest first.
+    /// Resources without locks, longest idle first.
     idle: List,
     idle_count: usize,
-    /// The greatest number of a value that was forgotten. Another life of the resource begins there: a holder may still tell of what it
-    /// wrote in the last one.
+    /// The greatest sequence number of any dropped value. A recreated resource starts from it, because a holder may still report
+    /// what it wrote before the resource was dropped.
     pub forgotten: u64,
-    /// Locks of other nodes, by their holder's life and count.
+    /// The locks of other nodes, by holder number and lock ID.
     pub copies: HashMap<(u8, u64), u32>,
     pub effects: Vec<Effect>,
-    /// Of the family that is worked on.
+    /// The grant state of the shard that is being processed.
     pub door: Door,
-    /// A new name of it may be an old one, whose value is lost.
+    /// A resource that looks new in this shard may be an old one whose value was lost.
     pub is_doubtful: bool,
-    /// Resources to be looked at once it is open.
+    /// Resources to reexamine once grants are allowed.
     pub stalled: Vec<u32>,
 }
 
@@ -264,14 +264,14 @@ impl Core {
         &mut self.resources[r as usize]
     }
 
-    /// The resource of that name.
+    /// Finds a resource by name.
     pub fn find(&self, name: &[u8]) -> Option<u32> {
         let hash = place_of(name);
         let is_it = |r: u32| self.resource(r).hash == hash && self.resource(r).name.as_bytes() == name;
         self.index.find(hash, is_it)
     }
 
-    /// The same, and a new one if there is none.
+    /// Finds a resource by name, or creates it.
     pub fn find_or_make(&mut self, name: &Name, family: u16) -> u32 {
         let hash = place_of(name.as_bytes());
         let is_it = |r: u32| self.resource(r).hash == hash && self.resource(r).name == *name;
@@ -312,24 +312,24 @@ impl Core {
         r
     }
 
-    /// All resources of a family.
+    /// All resources of a shard.
     pub fn of_family(&self, family: u16) -> Vec<u32> {
         let first = self.families[usize::from(family)];
         let next = |r: &u32| Some(self.resource(*r).next).filter(|r| *r != NONE);
         std::iter::successors(Some(first).filter(|r| *r != NONE), next).collect()
     }
 
-    /// Whether a family has none.
+    /// Whether a shard has no resources.
     pub fn is_unused(&self, family: u16) -> bool {
         self.families[usize::from(family)] == NONE
     }
 
-    /// Nobody has a lock of it.
+    /// Whether a resource has no locks.
     pub fn is_idle(&self, r: u32) -> bool {
         self.resource(r).lists.iter().all(|list| list.is_empty())
     }
 
-    /// A resource without locks is kept for a while.
+    /// Moves a resource without locks to the idle list, where it is retained for a while.
     pub fn rest(&mut self, now: Mono, r: u32) {
         if !self.is_idle(r) || self.resource(r).idle != Mono::NEVER {
             return;
@@ -367,12 +367,12 @@ impl Core {
         }
     }
 
-    /// Since when the first of the unused resources is.
+    /// The resource that has been idle longest, and since when.
     pub fn longest_idle(&self) -> Option<(u32, Mono)> {
         Some(self.idle.head).filter(|r| *r != NONE).map(|r| (r, self.resource(r).idle))
     }
 
-    /// Forgets a resource that has no locks.
+    /// Drops a resource that has no locks.
     pub fn drop_resource(&mut self, r: u32) {
         debug_assert!(self.is_idle(r), "it has locks");
         self.wake(r);
@@ -394,7 +394,7 @@ impl Core {
         self.resource_count -= 1;
     }
 
-    /// A new lock that is in no queue yet. This node's gets its id here, others bring theirs.
+    /// Creates a lock that is in no queue yet. This node's locks get their ID here, and other nodes' locks keep `id`.
     pub fn make_lock(&mut self, r: u32, who: u8, id: u64) -> u32 {
         self.wake(r);
         let mut lock = Lock {
@@ -439,7 +439,7 @@ impl Core {
         l
     }
 
-    /// This node's lock of that id.
+    /// This node's lock with this ID.
     pub fn own(&self, id: u64) -> Option<u32> {
         let l = id as u32;
         let lock = self.locks.get(l as usize)?;
@@ -447,7 +447,7 @@ impl Core {
         lives.then_some(l)
     }
 
-    /// Its place is free. It is in no queue.
+    /// Frees the slot of a lock, which must be in no queue.
     pub fn free(&mut self, l: u32) {
         debug_assert_eq!(self.lock(l).queue, Queue::Nowhere);
         let next = self.free_lock;
@@ -464,7 +464,7 @@ impl Core {
         }
     }
 
-    /// All locks, of everybody.
+    /// All locks of all holders.
     pub fn all(&self) -> impl Iterator<Item = u32> + '_ {
         (0..self.locks.len() as u32).filter(|l| self.lock(*l).resource != NONE)
     }
@@ -482,7 +482,7 @@ impl Core {
         queues.into_iter().flat_map(|queue| self.queued(r, queue)).collect()
     }
 
-    /// Puts a lock last into a queue, or first.
+    /// Appends a lock to a queue, or prepends it if `first` is set.
     pub fn put(&mut self, l: u32, queue: Queue, first: bool) {
         let r = self.lock(l).resource;
         if let Some(mode) = self.lock(l).mode {
@@ -504,7 +504,7 @@ impl Core {
         }
     }
 
-    /// Takes a lock out of its queue.
+    /// Removes a lock from its queue.
     pub fn take(&mut self, l: u32) {
         let lock = self.lock_mut(l);
         let (r, queue, mode) = (lock.resource, lock.queue, lock.mode);

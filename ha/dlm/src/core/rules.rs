@@ -1,15 +1,15 @@
-//! What a master grants, to whom, and when: the rules of VMS as the kernel's DLM has them.
+//! A master's grant rules. They are those of VMS, as the kernel's DLM implements them.
 //!
-//! | what comes | is granted |
+//! | request | when it is granted |
 //! |---|---|
-//! | new request | if no granted mode is in its way and nobody waits |
-//! | conversion | if no granted mode is in its way; with QUECVT also only if no other one waits |
-//! | conversion that only gives up | always |
-//! | waiting conversion | when it is the first of them, and nobody is in its way |
-//! | waiting request | when no conversion waits, it is the first, and nobody is in its way |
+//! | new request | if no granted mode conflicts and no lock is waiting |
+//! | conversion | if no granted mode conflicts; with QUECVT, only if no other conversion is waiting |
+//! | down-conversion | always |
+//! | waiting conversion | when it is first in its queue and no granted mode conflicts |
+//! | waiting request | when no conversion is waiting, it is first in its queue, and no granted mode conflicts |
 //!
-//! NOORDER does not look at who is first, EXPEDITE at nothing at all. Two conversions that can never be granted, since each holds what
-//! the other one waits for, are found when the second one comes.
+//! NOORDER ignores the queue order, and EXPEDITE ignores everything. A conversion deadlock, in which each of two locks holds what
+//! the other waits for, is detected when the second conversion arrives.
 
 use base::Mono;
 
@@ -23,7 +23,7 @@ fn is_middle(mode: Mode) -> bool {
     matches!(mode, Mode::Cw | Mode::Pr)
 }
 
-/// Whether a conversion may lead from PR to CW, or back: its holder may have either.
+/// Whether a conversion may go from PR to CW or back. During such a conversion, the holder may have either mode.
 pub(crate) fn is_between(mode: Option<Mode>, wanted: Mode, flags: Flags) -> bool {
     let other = flags.other_mode(wanted);
     let ends = [Some(wanted), other].into_iter().flatten().any(|end| is_middle(end) && mode != Some(end));
@@ -31,7 +31,7 @@ pub(crate) fn is_between(mode: Option<Mode>, wanted: Mode, flags: Flags) -> bool
 }
 
 impl Lock {
-    /// The other mode that it takes. Nobody who wants more gets less than it has.
+    /// The alternate mode that the lock accepts. An up-conversion never ends in a weaker mode than the lock already holds.
     fn other_mode(&self) -> Option<Mode> {
         let is_less = |other: &Mode| self.mode.is_some_and(|held| held.gives_up(*other) && held != *other);
         self.flags.other_mode(self.wanted).filter(|other| !is_less(other))
@@ -39,7 +39,7 @@ impl Lock {
 }
 
 impl Core {
-    /// Whether others hold what does not go with `wanted`.
+    /// Whether another lock holds a mode that conflicts with `wanted`.
     fn is_blocked(&self, lock: &Lock, wanted: Mode) -> bool {
         let held = &self.resource(lock.resource).held;
         let own = |mode: Mode| lock.queue != Queue::Nowhere && lock.mode == Some(mode);
@@ -65,32 +65,32 @@ impl Core {
         }
     }
 
-    /// The mode that a lock can have now: what it wants, or the other one that it takes.
+    /// The mode that can be granted now: the requested mode, or else the alternate mode.
     fn obtainable(&self, l: u32, is_new: bool) -> Option<Mode> {
         let lock = self.lock(l);
         let mut modes = [Some(lock.wanted), lock.other_mode()].into_iter().flatten();
         modes.find(|mode| self.may_have(l, *mode, is_new))
     }
 
-    /// A conversion would wait for one that waits for it.
+    /// Whether this conversion would wait for another conversion that waits for it.
     fn is_deadlock(&self, l: u32) -> bool {
         let Some(held) = self.lock(l).mode else { return false };
         let r = self.lock(l).resource;
         self.queued(r, Queue::Converting).any(|other| other != l && self.holds_up(held, other))
     }
 
-    /// Whether a lock waits for as long as somebody else has `held`, whatever it takes.
+    /// Whether another lock's mode `held` blocks lock `waits`, in both its requested and its alternate mode.
     pub fn holds_up(&self, held: Mode, waits: u32) -> bool {
         let lock = self.lock(waits);
         !held.is_compatible(lock.wanted) && lock.other_mode().is_none_or(|other| !held.is_compatible(other))
     }
 
-    /// What was asked of a lock is over. It is in the queue that it stays in.
+    /// Completes a lock's request. The lock must already be in its final queue.
     pub fn done(&mut self, l: u32, status: Status, reads: bool) {
         let lock = &mut self.locks[l as usize];
         let resource = &self.resources[lock.resource as usize];
         let mut value = resource.value;
-        // Somebody may know a later one.
+        // Unless grants are allowed, another node may know a newer value.
         value.valid &= !reads || self.door == Door::Open;
         let done = Done {
             who: lock.who,
@@ -109,7 +109,7 @@ impl Core {
         self.effects.push(Effect::Done(done));
     }
 
-    /// A lock has `mode` from now on.
+    /// Grants `mode` to a lock.
     pub fn grant(&mut self, now: Mono, l: u32, mode: Mode) {
         self.take(l);
         let lock = self.lock_mut(l);
@@ -122,7 +122,7 @@ impl Core {
         self.done(l, Status::Granted, reads);
     }
 
-    /// A lock does not get what it asked for, and keeps what it has. A new one is gone.
+    /// Refuses a request. An existing lock keeps its mode, and a new lock is freed.
     pub fn refuse(&mut self, now: Mono, l: u32, status: Status) {
         self.take(l);
         let held = self.lock(l).mode.is_some();
@@ -136,11 +136,11 @@ impl Core {
         }
     }
 
-    /// A new lock, in no queue yet.
+    /// Processes the request of a new lock that is in no queue yet.
     pub fn request(&mut self, now: Mono, l: u32) {
         let r = self.lock(l).resource;
         if self.is_idle(r) && self.resource(r).value.number == 0 {
-            // While it is rebuilt, holders may still tell of earlier numbers.
+            // During a rebuild, start from 0, because holders may still report lower sequence numbers.
             let is_whole = matches!(self.door, Door::Open | Door::Shut);
             let (number, valid) = (if is_whole { self.forgotten } else { 0 }, !self.is_doubtful);
             let value = &mut self.resource_mut(r).value;
@@ -158,7 +158,7 @@ impl Core {
         self.rest(now, r);
     }
 
-    /// Into a queue, unless it does not want to wait.
+    /// Queues a request, or refuses it if it has NOQUEUE.
     fn wait(&mut self, now: Mono, l: u32, queue: Queue) {
         let Lock { flags, resource, .. } = *self.lock(l);
         if !flags.has(Flags::NOQUEUE) {
@@ -166,14 +166,14 @@ impl Core {
             return;
         }
         if flags.has(Flags::NOQUEUEBAST) {
-            // It is in the way of nobody: it only has to be seen as one that waits.
+            // Queue the lock only briefly, so that the blocking holders are notified. It blocks nothing itself.
             self.queue(l, queue);
             self.tell_holders(resource);
         }
         self.refuse(now, l, Status::Again);
     }
 
-    /// Nothing is decided now.
+    /// Defers a request while grants are not allowed.
     fn put_off(&mut self, now: Mono, l: u32, queue: Queue) {
         if self.is_refused(l) {
             self.refuse(now, l, Status::Again);
@@ -183,28 +183,29 @@ impl Core {
         }
     }
 
-    /// Whether a lock that does not want to wait hears so before anything else is known: only where that takes as long as a fencing, and not
-    /// where the last master may have granted what it asks for. Users take a refusal for proof that somebody has the lock, or may have it.
+    /// Whether a NOQUEUE request is refused before the rebuild has finished. That happens only if the rebuild waits for fencing,
+    /// and not if the previous master may have granted the request. Callers take a refusal as proof that another holder has the
+    /// lock or may have it.
     pub fn is_refused(&self, l: u32) -> bool {
         let Lock { mode, wanted, flags, .. } = *self.lock(l);
         flags.has(Flags::NOQUEUE) && self.door == Door::Fenced && !is_between(mode, wanted, flags)
     }
 
-    /// To be looked at again.
+    /// Marks a resource for reexamination once grants are allowed.
     fn stall(&mut self, r: u32) {
         if !std::mem::replace(&mut self.resource_mut(r).stalled, true) {
             self.stalled.push(r);
         }
     }
 
-    /// Into a queue, as its flags say.
+    /// Queues a lock: at the head if it has HEADQUE, and otherwise at the tail.
     pub fn queue(&mut self, l: u32, queue: Queue) {
         self.take(l);
         let first = self.lock(l).flags.has(Flags::HEADQUE);
         self.put(l, queue, first);
     }
 
-    /// A lock that is held wants another mode.
+    /// Processes a conversion of a granted lock.
     pub fn convert(&mut self, now: Mono, l: u32) {
         let Lock { resource: r, wanted, flags, mode, .. } = *self.lock(l);
         if mode.is_some_and(|mode| mode.gives_up(wanted)) {
@@ -230,7 +231,7 @@ impl Core {
         self.grant_waiting(now, r);
     }
 
-    /// A conversion gives up what its lock holds.
+    /// Demotes a converting lock to NL.
     pub fn demote(&mut self, l: u32) {
         let Lock { queue, who, id, resource, .. } = *self.lock(l);
         let family = self.resource(resource).family;
@@ -243,7 +244,7 @@ impl Core {
         }
     }
 
-    /// A lock is gone.
+    /// Removes a lock.
     pub fn unlock(&mut self, now: Mono, l: u32) {
         let r = self.lock(l).resource;
         self.remove(l, Status::Unlocked);
@@ -258,7 +259,7 @@ impl Core {
         self.free(l);
     }
 
-    /// A lock does not wait any more. It may have got what it waited for.
+    /// Cancels a lock's request, unless it has already been granted.
     pub fn cancel(&mut self, now: Mono, l: u32, status: Status) {
         let Lock { queue, resource: r, mode, wanted, flags, .. } = *self.lock(l);
         let is_rebuilt = matches!(self.door, Door::Rebuilt | Door::Fenced);
@@ -271,7 +272,7 @@ impl Core {
         }
     }
 
-    /// Another value, if it is newer. The same one may be known to be doubtful.
+    /// Adopts `value` if it is newer. A report of the same value can still mark it as invalid.
     pub fn learn(&mut self, r: u32, value: Value) {
         let known = &mut self.resource_mut(r).value;
         if value.number > known.number && value.number < NUMBER_MAX {
@@ -281,13 +282,13 @@ impl Core {
         }
     }
 
-    /// Who could write the value is gone, and may have wanted to.
+    /// Invalidates the value, because a holder that could write it has gone and may have meant to.
     pub fn invalidate(&mut self, r: u32) {
         let value = &mut self.resource_mut(r).value;
         (value.number, value.valid) = (value.number.saturating_add(1), false);
     }
 
-    /// Grants whatever can be granted now, and tells those who are in the way of the rest.
+    /// Grants everything that can be granted now, and notifies the holders that block the rest.
     pub fn grant_waiting(&mut self, now: Mono, r: u32) {
         let [_, converting, waiting] = self.resource(r).lists;
         if converting.is_empty() && waiting.is_empty() {
@@ -310,8 +311,8 @@ impl Core {
         }
     }
 
-    /// In queues that were `rebuilt`, conversions have no order that could be kept: one that is held up by an earlier one, which itself
-    /// waits for the later one, would wait for ever.
+    /// Grants waiting conversions. In `rebuilt` queues the order is ignored, because the original order is lost: a conversion
+    /// behind an earlier one that waits for it would wait forever.
     fn grant_converting(&mut self, now: Mono, r: u32, rebuilt: bool) {
         loop {
             let free = |l: &u32| {
@@ -325,7 +326,7 @@ impl Core {
         }
     }
 
-    /// Tells each holder once of the strongest mode that it is in the way of.
+    /// Notifies each holder once of the strongest mode that it blocks.
     fn tell_holders(&mut self, r: u32) {
         let mut wanted = [0u32; 6];
         for queue in [Queue::Converting, Queue::Waiting] {
@@ -358,8 +359,8 @@ impl Core {
         }
     }
 
-    /// A resource is as its holders said, all of them: makes it right, and goes on. What was granted before and not heard of is lost.
-    /// `moved`: it had another master, which knew the value.
+    /// Finishes the rebuild of a resource after all holders have reported: resolves inconsistencies and resumes granting. Grants
+    /// that their holders never received are lost. `moved` means that another node was master and knew the value.
     pub fn settle(&mut self, now: Mono, r: u32, moved: bool) {
         self.settle_demoted(r);
         self.settle_middle(now, r);
@@ -375,7 +376,7 @@ impl Core {
         self.rest(now, r);
     }
 
-    /// Ends what was in a queue only since nothing could be decided.
+    /// Completes the cancelled and NOQUEUE requests that were queued only because grants were not allowed.
     pub fn end_put_off(&mut self, now: Mono, r: u32) {
         for queue in [Queue::Converting, Queue::Waiting] {
             for l in self.queued(r, queue).collect::<Vec<_>>() {
@@ -389,8 +390,8 @@ impl Core {
         }
     }
 
-    /// Who has more than CR excludes writers, and has read what the last one wrote. Where nobody has, and the last master is gone, there
-    /// may have been a later one.
+    /// Decides whether the value is still valid. A holder above CR excludes writers and has read the last value. If there is no
+    /// such holder and the previous master has gone, a newer value may have been lost.
     fn settle_value(&mut self, r: u32) {
         let resource = self.resource_mut(r);
         let held = |mode: &Mode| resource.held[*mode as usize] > 0;
@@ -399,8 +400,8 @@ impl Core {
         resource.known = true;
     }
 
-    /// The last master may have taken the mode of a conversion that says CONVDEADLK, and others may have had what does not go with it: its
-    /// holder hears so, though it may not be true.
+    /// Demotes all CONVDEADLK conversions. The previous master may have demoted one and granted a conflicting mode, so its holder
+    /// is told of a demotion even if none happened.
     fn settle_demoted(&mut self, r: u32) {
         for l in self.queued(r, Queue::Converting).collect::<Vec<_>>() {
             let lock = self.lock(l);
@@ -410,8 +411,8 @@ impl Core {
         }
     }
 
-    /// PR and CW do not go together, and each is what the other one may become. Where both are held, the last master had granted a
-    /// conversion of which its holder has not heard: it is granted again.
+    /// PR and CW conflict, and each can be converted to the other. If both are held, the previous master had granted a conversion
+    /// whose reply did not arrive, so it is granted again.
     fn settle_middle(&mut self, now: Mono, r: u32) {
         let held = self.resource(r).held;
         if held[Mode::Cw as usize] == 0 || held[Mode::Pr as usize] == 0 {
@@ -430,7 +431,7 @@ impl Core {
         }
     }
 
-    /// Conversions that hold each other up may meet only now, since their order was lost: the later one gives way.
+    /// Breaks conversion deadlocks that appear only now because the queue order was lost. The later conversion is the victim.
     fn break_rebuilt(&mut self, now: Mono, r: u32) {
         for l in self.queued(r, Queue::Converting).collect::<Vec<_>>().into_iter().rev() {
             let held = self.lock(l).mode.unwrap_or(Mode::Nl);
@@ -448,7 +449,7 @@ impl Core {
         }
     }
 
-    /// By how long each has waited.
+    /// Sorts a queue by waiting time.
     fn sort(&mut self, r: u32, queue: Queue) {
         let mut all: Vec<u32> = self.queued(r, queue).collect();
         if all.len() < 2 {

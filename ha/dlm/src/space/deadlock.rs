@@ -1,16 +1,18 @@
-//! Processes that wait for each other, over several resources and nodes.
+//! Detects deadlocks between processes, across resources and nodes.
 //!
-//! Two conversions of one resource that hold each other up are found by its master at once (`core::rules`). All else is looked for when
-//! somebody has waited for long: the first member asks all others who waits for whom, three times, and believes what was the same each
-//! time.
+//! A resource's master detects a conversion deadlock immediately (`core::rules`). Any other deadlock is searched for only after a
+//! long wait. The first member collects the wait-for graph from all members three times, and keeps the edges that were in every
+//! round.
 //!
-//! *There is a deadlock whenever one is found.* A wait is named by what was asked, and by what the lock in the way was asked last: if it is
-//! there in two answers, it was there all the time between. Each question begins once all answers to the last one are there, so that all
-//! waits that are believed existed at one moment, and waits that make a circle do not end by themselves. What a holder has given up and its
-//! master has not heard of is in no circle: the holder says so in its answer, or the master has heard of it before the next question.
+//! *Every reported deadlock is real.* An edge is identified by the waiting request and by the blocking lock's last request. If it
+//! appears in two replies, it therefore existed for the whole time between them. Each round starts only after all replies to the
+//! previous one have arrived, so all remaining edges existed at one moment, and a cycle of waits never resolves itself. A lock
+//! that its holder has released, without its master knowing yet, is part of no cycle: either the holder's reply says so, or the
+//! master learns of it before the next round.
 //!
-//! *There is one victim for each.* The next search begins when the victim's master has said that it is gone. Only the first member names
-//! victims, and a master obeys whom it takes for that when it hears of one: another one searches after everybody has heard that it is the first.
+//! *Each deadlock has one victim.* The next search starts only after the victim's master has confirmed the cancellation. Only the
+//! first member chooses victims, and a master obeys only the node that it considers first when the message arrives. A successor
+//! searches only after all members have learned that it is first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,32 +26,33 @@ use crate::name::family;
 use crate::types::{Event, Status};
 use crate::wire::{Claim, Message, Process, Wait};
 
-/// Somebody who has waited for that long may be in a deadlock.
+/// A wait this long may be part of a deadlock.
 const LONG: Duration = Duration::from_millis(1500);
-/// How often all are asked.
+/// The number of rounds in a search.
 const ROUNDS: u8 = 3;
-/// Waits, and locks that were given up, in one message.
+/// The maximum number of waits or released locks in one message.
 const CHUNK: usize = 256;
-/// Of one node in one answer. More are left out: where so many wait, a deadlock may take several searches.
+/// The maximum number of waits in one node's reply. Further waits are omitted, so finding a deadlock may then take several
+/// searches.
 pub const WAITS_MAX: usize = 16 * 1024;
 
 type Waits = BTreeMap<(Claim, Claim), (Vec<u8>, u64)>;
 
 #[derive(Debug, Default)]
 pub(super) struct Search {
-    /// Counts questions.
+    /// The number of the current request.
     number: u64,
-    /// How many were answered by all; none: nothing is searched.
+    /// How many rounds all members have answered. 0 if no search is running.
     round: u8,
-    /// Who has not answered.
+    /// The members that have not replied yet.
     asked: BTreeSet<NodeId>,
-    /// What was the same so far, and what this question brought.
+    /// The edges that were in every round so far, and the results of the current round.
     believed: Option<Waits>,
     heard: Waits,
     gone: BTreeSet<(NodeId, u64)>,
-    /// The master of a victim.
+    /// The master of a victim, until it confirms the cancellation.
     judges: Option<NodeId>,
-    /// This node was that itself, and another search follows.
+    /// This node was the victim's master itself, and another search follows.
     is_due: bool,
 }
 
@@ -76,7 +79,7 @@ impl Lockspace {
         }
     }
 
-    /// Begins to search, if nothing is searched.
+    /// Starts a search, unless one is running.
     pub(super) fn suspect(&mut self, now: Mono) {
         while self.first() == Some(self.me) && self.search.asked.is_empty() && self.search.judges.is_none() {
             let number = self.search.number;
@@ -88,7 +91,7 @@ impl Lockspace {
         }
     }
 
-    /// What another member has answered may have ended a search.
+    /// Starts the next search if one is due, because a member's reply may have ended the last one.
     pub(super) fn search_on(&mut self, now: Mono) {
         if std::mem::take(&mut self.search.is_due) {
             self.suspect(now);
@@ -96,13 +99,13 @@ impl Lockspace {
     }
 
     fn ask_all(&mut self, now: Mono) {
-        // Answers to an earlier search have other numbers, also where that was given up.
+        // Keep the numbers distinct from those of all earlier searches, including abandoned ones.
         self.search.number = (self.search.number + 1).max(self.epoch << 16);
         let number = self.search.number;
         let all = self.members.knowing();
         self.search.asked = all.iter().copied().collect();
         for node in all {
-            // Nothing goes to this node itself.
+            // `tell` skips this node itself.
             self.tell(node, &Message::Search { number });
         }
         let answer = self.waits(now);
@@ -122,7 +125,7 @@ impl Lockspace {
         self.tell(to, &Message::Waits { number, is_last: true, waits: Vec::new(), gone: Vec::new() });
     }
 
-    /// Who waits for whom, as far as this node decides, and what it gave up elsewhere.
+    /// The wait-for edges of the resources that this node masters, and its locks whose release is still in flight.
     fn waits(&self, now: Mono) -> (Vec<Wait>, Vec<u64>) {
         let mut waits = Vec::new();
         let mut gone = Vec::new();
@@ -151,7 +154,7 @@ impl Lockspace {
         Claim { process: Process { node, pid: lock.pid }, id: lock.id, op: lock.op, mode }
     }
 
-    /// What has to end before a lock can be granted: whoever holds what goes with nothing that it takes, and who is before it.
+    /// The locks that block a request: the holders that conflict with every mode it accepts, and the request queued before it.
     fn in_the_way(&self, l: u32) -> Vec<Claim> {
         let lock = self.core.lock(l);
         let blocks = |o: &u32| self.core.lock(*o).mode.is_some_and(|held| self.core.holds_up(held, l));
@@ -205,7 +208,7 @@ impl Lockspace {
         self.decide(now, &heard);
     }
 
-    /// The one that waits for the shortest time gives way.
+    /// Finds a cycle, and cancels the request in it that has waited for the shortest time.
     fn decide(&mut self, now: Mono, waits: &Waits) {
         let Some(mut cycle) = cycle(waits) else { return };
         let youngest = (0..cycle.len()).min_by_key(|n| (cycle[*n].age_ms, cycle[*n].waits));
@@ -216,7 +219,8 @@ impl Lockspace {
         if master == self.me {
             let waiting = self.core.waiting_count;
             self.judge(now, &name, waits);
-            // A victim may have to stay until its family is rebuilt. Who is alone would find it again at once, for ever.
+            // A victim may have to stay until its shard is rebuilt. A lone node would find it again immediately, in an endless
+            // loop.
             self.search.is_due = self.core.waiting_count < waiting || self.members.knowing().len() > 1;
         } else {
             self.search.judges = Some(master);
@@ -246,7 +250,7 @@ impl Lockspace {
         }
     }
 
-    /// The victim is gone. There may be other deadlocks.
+    /// Handles the confirmation that the victim was cancelled, and searches for further deadlocks.
     pub(super) fn judged(&mut self, now: Mono, by: NodeId) {
         if self.search.judges.take_if(|judge| *judge == by).is_some() {
             self.suspect(now);
@@ -258,13 +262,13 @@ fn may_wait(lock: &Lock) -> bool {
     lock.pid != 0 && !lock.flags.has(Flags::NODLCKWT)
 }
 
-/// Waits each of which is for the process of the next one, if there are such.
+/// Finds a cycle of waits in which each waits for the process of the next.
 fn cycle(waits: &Waits) -> Option<Vec<Wait>> {
     let mut of: BTreeMap<Process, Vec<(&Claim, &Claim)>> = BTreeMap::new();
     for (waits, holds) in waits.keys() {
         of.entry(waits.process).or_default().push((waits, holds));
     }
-    // Each process is looked at once: where its way led nowhere, it does so for all.
+    // Visit each process once. If no cycle was reachable from it, no other path finds one through it.
     let mut seen = BTreeSet::new();
     for start in of.keys() {
         let mut way: Vec<(Process, usize)> = vec![(*start, 0)];
@@ -314,7 +318,7 @@ mod tests {
         assert_eq!(found(&[(1, 2), (2, 3), (2, 4), (4, 1)]), Some(vec![1, 2, 4]));
         assert_eq!(found(&[(9, 1), (1, 2), (2, 1)]), Some(vec![1, 2]), "not who only waits for it");
         assert_eq!(found(&[(3, 3)]), Some(vec![3]), "one that waits for itself");
-        // As many ways as there are, each process is looked at once.
+        // Each process is visited once, however many paths there are.
         let ladder: Vec<(u32, u32)> = (1..200).flat_map(|n| [(n, n + 1), (n, n + 2)]).collect();
         assert_eq!(found(&ladder), None);
     }

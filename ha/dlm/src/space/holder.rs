@@ -1,4 +1,4 @@
-//! What a holder hears from masters, and what it tells them of its locks.
+//! The holder's side: handles messages from masters, and reports this node's locks to them.
 
 use base::{Mono, NodeId};
 
@@ -13,7 +13,7 @@ use crate::types::{Event, LockId};
 use crate::wire::Message;
 
 impl Lockspace {
-    /// Whether the sender is who decides, and was when it wrote that.
+    /// Whether the sender is the shard's master, and already was when it sent the message.
     fn decides(&self, (_, node, epoch): From, family: u16) -> bool {
         let known = self.families.get(usize::from(family));
         known.is_some_and(|known| known.master == node && known.since <= epoch)
@@ -43,7 +43,7 @@ impl Lockspace {
         let reads = status == Status::Granted && flags.has(Flags::VALBLK) && used == ValueUse::Read;
         lock.marks = lock.marks & (ORPHANED | DEMOTED) | marks & (DEMOTED | ALTMODE);
         lock.since = now;
-        // The master has said what it is.
+        // The value is as the master reported it, so the local grant state must not invalidate it.
         self.core.door = Door::Open;
         let lock = self.core.lock_mut(l);
         if is_kept {
@@ -59,7 +59,8 @@ impl Lockspace {
         self.carry_out(None);
     }
 
-    /// Whether this node wrote a newer value that its master has not heard of yet: where that message is lost, only this node has it.
+    /// Whether this node has written a newer value that has not reached the master yet. If that message is lost, only this node
+    /// has the value.
     fn wrote_since(&self, r: u32, value: &Value) -> bool {
         let is_on_its_way = |l: u32| {
             let lock = self.core.lock(l);
@@ -87,7 +88,7 @@ impl Lockspace {
         }
     }
 
-    /// Tells a master all that it has to know of a lock of this node: what it holds, and what is under way with it.
+    /// Reports one of this node's locks to its master: the granted mode and any request in flight.
     pub(super) fn tell_lock(&mut self, now: Mono, l: u32) {
         let lock = self.core.lock(l);
         let Lock { id, op, mode, wanted, flags, pid, pending, marks, since, .. } = *lock;
@@ -116,8 +117,8 @@ impl Lockspace {
 }
 
 impl Core {
-    /// A resource that this node is not master of is known for as long as it has a lock there, and its value while it holds one: the
-    /// master may have forgotten it since.
+    /// Trims a resource that another node masters. The resource is kept while this node has a lock on it. The value is kept only
+    /// while a lock is granted, because the master may drop it afterwards.
     pub fn forget(&mut self, r: u32) {
         if self.is_idle(r) {
             self.drop_resource(r);

@@ -1,5 +1,5 @@
-//! What a master is asked by other members. Each message is about a family, and has an effect only where its sender knew who is master of
-//! that, and since when: it was written in that epoch or later.
+//! The master's side: handles requests from other members. Each message concerns a shard, and takes effect only if it was sent in
+//! or after the epoch in which this node became that shard's master.
 
 use base::{Mono, NodeId};
 
@@ -11,10 +11,10 @@ use crate::mode::{Flags, Mode};
 use crate::name::{Name, family};
 use crate::wire::Message;
 
-/// Who sent a message: the life, the node, and the epoch that it had come to.
+/// The sender of a message: its holder number, its node ID and its epoch.
 pub(super) type From = (u8, NodeId, u64);
 
-/// A lock as its holder tells of it.
+/// A lock as its holder reports it.
 struct Told<'a> {
     name: &'a [u8],
     id: u64,
@@ -63,7 +63,7 @@ impl Lockspace {
         }
     }
 
-    /// Whether this node is the master that the sender means.
+    /// Whether this node is the master that the sender addressed.
     fn is_meant(&self, (_, _, epoch): From, family: u16) -> bool {
         let known = self.families.get(usize::from(family));
         known.is_some_and(|known| known.master == self.me && known.since <= epoch)
@@ -80,7 +80,7 @@ impl Lockspace {
         if told.wanted.is_some_and(|wanted| check(told.flags, wanted, is_new).is_err()) {
             return;
         }
-        // What others have is told while a family is rebuilt, and never else.
+        // Granted locks are accepted only while their shard is being rebuilt.
         if is_new && told.wanted.is_none() || !is_new && !self.is_awaited(family, who) {
             return;
         }
@@ -112,7 +112,7 @@ impl Lockspace {
         self.carry_out(None);
     }
 
-    /// A lock of another member. It may be gone: both sides gave it up at a time.
+    /// Finds another member's lock. It may be gone, if both sides ended it at the same time.
     fn copy(&self, from: From, (family, id, _): (u16, u64, u32)) -> Option<u32> {
         let l = *self.core.copies.get(&(from.0, id)).filter(|_| self.is_meant(from, family))?;
         (self.core.resource(self.core.lock(l).resource).family == family).then_some(l)
@@ -147,7 +147,7 @@ impl Lockspace {
             return;
         }
         let Some(l) = self.copy(from, key) else {
-            // It was refused while its holder gave it up.
+            // The request was refused while its holder was unlocking it.
             self.unlocked(from.1, key);
             return;
         };
@@ -166,7 +166,8 @@ impl Lockspace {
         self.tell(to, &Message::Done { family, id, op, status, mode, marks: 0, value: None });
     }
 
-    /// The last master may have heard of it, or not. What was written with it counts where nobody wrote since.
+    /// Handles a resent unlock, which the previous master may or may not have received. Its value counts unless a newer one was
+    /// written.
     fn hear_gone(&mut self, now: Mono, from: From, name: &[u8], (id, op): (u64, u32), value: Option<Value>) {
         let Some(whole) = Name::new(name) else { return };
         let family = family(name, self.tail);
@@ -188,7 +189,7 @@ impl Lockspace {
         self.carry_out(None);
     }
 
-    /// The last master says what a value block is.
+    /// Handles the previous master's report of a value block.
     fn hear_value(&mut self, from: From, name: &[u8], value: Value) {
         let Some(whole) = Name::new(name) else { return };
         let family = family(name, self.tail);
@@ -209,7 +210,7 @@ impl Lockspace {
 }
 
 impl Lock {
-    /// A lock of this node that asks for something.
+    /// Whether this node's lock has a request or conversion that awaits a grant.
     pub fn asks(&self) -> bool {
         matches!(self.pending, Pending::Request | Pending::Convert)
     }
