@@ -1,4 +1,4 @@
-//! What users of a lockspace say and hear.
+//! The requests, replies and events of a lockspace's users.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,193 +8,194 @@ use crate::core::VALUE_BYTES;
 use crate::mode::{Flags, Mode};
 use crate::wire::Wait;
 
-/// A lock of this node, until it is gone.
+/// Identifies one of this node's locks until it is released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LockId(pub u64);
 
-/// What a lock is to be.
+/// A request for a new lock.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
-    /// Of the resource: 1 to 64 bytes.
+    /// The resource's name, of 1 to 64 bytes.
     pub name: &'a [u8],
-    /// What its holder may do.
+    /// The requested mode.
     pub mode: Mode,
-    /// Beside it.
+    /// The request's flags.
     pub flags: Flags,
-    /// The process that it is for. One that does several things at a time says NODLCKWT and NODLCKBLK.
+    /// The requesting process. A process that does several things concurrently should set NODLCKWT and NODLCKBLK.
     pub pid: u32,
-    /// Comes back with what becomes of it.
+    /// A value that is returned with the completion.
     pub token: u64,
 }
 
-/// How what was asked of a lock ended.
+/// The result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Status {
-    /// The lock has what it asked for: 0.
+    /// The request was granted: 0.
     Granted,
-    /// It would have to wait, and did not want to: EAGAIN.
+    /// A NOQUEUE request would have had to wait: EAGAIN.
     Again,
-    /// Somebody has to give way in a deadlock, and it was this one: EDEADLK.
+    /// The request was chosen as a deadlock victim: EDEADLK.
     Deadlock,
-    /// It was cancelled: ECANCEL.
+    /// The request was cancelled: ECANCEL.
     Cancelled,
-    /// The lock is gone, as was asked: EUNLOCK.
+    /// The lock was released as requested: EUNLOCK.
     Unlocked,
-    /// The master has no room for another lock: ENOMEM.
+    /// The master has reached its limit of locks: ENOMEM.
     Full,
-    /// This node lost its membership, or left, and all of its locks with it.
+    /// This node was evicted or has left, and has lost all of its locks.
     Lost,
 }
 
-/// The end of what was asked of a lock: a completion callback (cast).
+/// The completion of a request. It corresponds to a completion callback (cast).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Completion {
     /// The lock.
     pub lock: LockId,
-    /// The caller's, of what ended.
+    /// The token of the completed request.
     pub token: u64,
-    /// How.
+    /// The result.
     pub status: Status,
-    /// What the lock holds now. None: it is gone.
+    /// The mode that the lock now holds, or `None` if the lock is gone.
     pub mode: Option<Mode>,
-    /// DEMOTED: its old mode was given up while it waited, and others may have had what does not go with it.
+    /// DEMOTED: the lock lost its old mode while it waited, and others may have held a conflicting mode.
     pub is_demoted: bool,
-    /// ALTMODE: it has the other mode that it takes.
+    /// ALTMODE: the lock was granted its alternate mode.
     pub is_other_mode: bool,
-    /// VALNOTVALID: the value block may not be what was written last.
+    /// VALNOTVALID: the value block may not be the last one written.
     pub is_value_lost: bool,
-    /// The value block, where the lock says VALBLK and gets it.
+    /// The value block, if the request has VALBLK and reads it.
     pub value: Option<[u8; VALUE_BYTES]>,
 }
 
-/// What a user hears without having asked.
+/// An asynchronous notification for a lockspace's users.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Something that did not end at once did.
+    /// A request that had to wait has completed.
     Done(Completion),
-    /// Somebody waits for what this lock holds: a blocking callback (bast).
+    /// This lock blocks another request. It corresponds to a blocking callback (bast).
     Blocks {
         /// The lock.
         lock: LockId,
-        /// The caller's, of what was asked of it last.
+        /// The token of the lock's last request.
         token: u64,
-        /// What is wanted.
+        /// The mode that the other request wants.
         mode: Mode,
     },
-    /// Processes waited for each other. The first of these gives way: it ends with [`Status::Deadlock`]. One member says so.
+    /// A deadlock was found. The first wait is the victim, and completes with [`Status::Deadlock`]. Only one member reports this
+    /// event.
     Deadlock(Vec<Wait>),
-    /// The lockspace can be used.
+    /// The lockspace is ready for requests.
     Joined,
-    /// All locks of this node are gone, and others may have them. Whoever held one does nothing with it any more. What was under way
-    /// ended before, each with [`Status::Lost`]. It follows each eviction, also where this node had none yet: who drives the lockspace says
-    /// then that all is given up.
+    /// This node has lost all of its locks, and others may get them. Holders must stop using them. All pending requests have
+    /// already completed with [`Status::Lost`]. This event follows every eviction, even if the node had no locks yet, so that the
+    /// driver can confirm the release.
     Lost {
-        /// In words.
+        /// The reason, as a message.
         why: String,
     },
-    /// All families have another master: nothing is lost when this node parts from the group once all frames were sent.
+    /// All shards have moved to other masters. Once all frames are sent, this node can leave the group without any loss.
     Retired,
 }
 
-/// What follows at once from what was asked.
+/// The immediate result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// It is over; no [`Event::Done`] follows.
+    /// The request has completed, and no [`Event::Done`] follows.
     Done(Completion),
-    /// [`Event::Done`] follows, once.
+    /// The request is pending, and exactly one [`Event::Done`] follows.
     Waits(LockId),
 }
 
-/// Why something was not even begun. Nothing follows.
+/// The reason why a request was not accepted. No event follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// Before [`Event::Joined`], or after its end.
+    /// The request came before [`Event::Joined`], or after this node's membership ended.
     #[error("this node is not in the lockspace")]
     NoMember,
-    /// Nothing can be granted, and nobody knows until when.
+    /// Nothing can be granted, for an unknown time.
     #[error("this node may not act: its side of the cluster has no quorum")]
     NoQuorum,
-    /// Contradicts itself.
+    /// The request's parameters are invalid or contradictory.
     #[error("{0}")]
     Invalid(&'static str),
     /// There is no such lock.
     #[error("there is no such lock")]
     Unknown,
-    /// Something is under way with it.
+    /// The lock already has a request in flight.
     #[error("the lock is busy: what was asked of it last is not over")]
     Busy,
-    /// [`crate::OWN_LOCKS_MAX`]
+    /// This node already has [`crate::OWN_LOCKS_MAX`] locks.
     #[error("this node has as many locks as it can")]
     Full,
     /// No orphan has that name.
     #[error("no process left such a lock behind")]
     NoOrphan,
-    /// There is an orphan of that name, which holds another mode.
+    /// An orphan with that name exists, but holds another mode.
     #[error("the lock that was left behind has another mode")]
     OtherMode,
-    /// Nothing is under way with it.
+    /// The lock has no request to cancel.
     #[error("the lock waits for nothing")]
     Idle,
 }
 
-/// Who has, or wants, a lock.
+/// A holder of, or a waiter for, a resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holder {
-    /// Its node.
+    /// The holder's node.
     pub node: NodeId,
-    /// Its process there.
+    /// The process ID on that node.
     pub pid: u32,
-    /// By its node's count.
+    /// The lock's ID on that node.
     pub lock: u64,
-    /// What it holds.
+    /// The granted mode.
     pub mode: Option<Mode>,
-    /// What it waits for.
+    /// The requested mode, if the lock is waiting.
     pub wanted: Option<Mode>,
-    /// For how long that has been so.
+    /// How long the lock has been in this state.
     pub age: std::time::Duration,
-    /// Its node is lost and not harmless yet: the lock stays until that was fenced.
+    /// The holder's node has failed and is not fenced yet. The lock remains until it is.
     pub is_lost: bool,
-    /// Its process left it behind.
+    /// The lock's process has exited.
     pub is_orphan: bool,
 }
 
-/// Why a resource is not to be had: `plinth dlm why NAME`.
+/// The reasons why a resource is unavailable, for `plinth dlm why NAME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Why {
-    /// Who decides. Only that node knows all of them.
+    /// The resource's master. Only that node knows all holders and waiters.
     pub master: NodeId,
-    /// Who has it.
+    /// The granted locks.
     pub holders: Vec<Holder>,
-    /// Who waits, in order: conversions first.
+    /// The waiting locks in order, conversions first.
     pub waiters: Vec<Holder>,
-    /// What nothing is granted for until it is over.
+    /// What blocks all grants on the resource.
     pub waits_for: Vec<Obstacle>,
 }
 
-/// What grants wait for.
+/// A condition that blocks grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Obstacle {
-    /// This node may not act.
+    /// This node has no valid lease.
     Quorum,
-    /// That node has not yet said what it holds.
+    /// This node has not reported its locks yet.
     Answer(NodeId),
-    /// That node is lost, may still act, and may hold it.
+    /// This node has failed and is not fenced yet, so it may still hold the lock.
     Fencing(NodeId),
 }
 
-/// The last change of a lockspace's members, as `dlm_tool ls` has it.
+/// The last membership change of a lockspace, as `dlm_tool ls` shows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Change {
     /// Members after the last change.
     pub members: Vec<NodeId>,
-    /// How many joined with it.
+    /// The number of members that joined in this change.
     pub joined: usize,
-    /// How many left, or were lost.
+    /// The number of members that left or failed.
     pub removed: usize,
-    /// Those of them that were lost.
+    /// How many of those failed.
     pub failed: usize,
-    /// Changes of members so far, and those that are over for this node.
+    /// The number of membership changes so far, and the number that this node has finished recovering from.
     pub sequence: (u64, u64),
-    /// Lost nodes that are not harmless yet.
+    /// The failed nodes that are not fenced yet.
     pub fencing: Vec<NodeId>,
 }

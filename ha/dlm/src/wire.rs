@@ -1,7 +1,7 @@
-//! What members of a lockspace say to each other: messages in frames from one to another, and words to the whole group.
+//! The wire format of a lockspace: point-to-point messages in frames, and broadcasts to the group.
 //!
-//! A frame is the version of its form, the lockspace, the epoch in which its sender wrote it, and messages until its end. Whatever comes is hostile:
-//! nothing here allocates by a length that somebody says, and what cannot be read ends the connection.
+//! A frame consists of the format version, the lockspace ID, the sender's epoch, and messages up to its end. All input is
+//! untrusted. Nothing is allocated based on a length from the wire, and a frame that cannot be decoded ends the connection.
 
 use base::NodeId;
 use serde::{Deserialize, Serialize};
@@ -10,296 +10,296 @@ use crate::Status;
 use crate::core::Value;
 use crate::mode::{Flags, Mode};
 
-/// Version of the form of frames and words.
+/// The format version of frames and group messages.
 pub const VERSION: u8 = 1;
-/// Bytes of a frame before its messages.
+/// The size of a frame's header in bytes.
 pub const HEAD_BYTES: usize = 13;
-/// Bytes of a frame at which another one begins.
+/// The frame size at which a new frame is started.
 pub const FRAME_BYTES: usize = 64 * 1024;
-/// A frame is never longer.
+/// The maximum size of a frame.
 pub const FRAME_BYTES_MAX: usize = FRAME_BYTES + MESSAGE_BYTES_MAX;
-/// Bytes of one message at most: of a list of who waits for whom.
+/// The maximum size of one message. The largest is a list of waits.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024;
 
-/// From one member to another one.
+/// A message from one member to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message<'a> {
-    /// To the master: a lock that the sender wants, has, or both.
+    /// To the master: a lock that the sender requests, holds, or both.
     Lock {
-        /// Of the resource.
+        /// The resource's name.
         #[serde(borrow)]
         name: &'a [u8],
-        /// By the sender's count.
+        /// The lock's ID on the sender.
         id: u64,
-        /// Number of what is asked.
+        /// The request's sequence number.
         op: u32,
-        /// What it holds.
+        /// The granted mode.
         mode: Option<Mode>,
-        /// What it asks for.
+        /// The requested mode.
         wanted: Option<Mode>,
-        /// With its request.
+        /// The request's flags.
         flags: Flags,
-        /// The process that it is for.
+        /// The process that owns the lock.
         pid: u32,
-        /// For how long it has had what it has, or waited, in microseconds.
+        /// How long the lock has held its mode or has waited, in microseconds.
         age_us: u64,
-        /// What its holder knows of the value block.
+        /// The holder's copy of the value block.
         value: Option<Value>,
     },
-    /// To the master: another mode.
+    /// To the master: a conversion.
     Convert {
-        /// Of its resource.
+        /// The resource's shard.
         family: u16,
-        /// The lock.
+        /// The lock's ID.
         id: u64,
-        /// Number of what is asked.
+        /// The request's sequence number.
         op: u32,
-        /// The mode.
+        /// The requested mode.
         wanted: Mode,
-        /// With it.
+        /// The request's flags.
         flags: Flags,
-        /// What was written.
+        /// The value block, if the conversion wrote it.
         value: Option<Value>,
     },
-    /// To the master: the lock is given up.
+    /// To the master: an unlock.
     Unlock {
-        /// Of its resource.
+        /// The resource's shard.
         family: u16,
-        /// The lock.
+        /// The lock's ID.
         id: u64,
-        /// Number of what is asked.
+        /// The request's sequence number.
         op: u32,
-        /// What was written.
+        /// The value block, if the unlock wrote it.
         value: Option<Value>,
     },
-    /// To another master than the one that was told first: a lock was given up.
+    /// To a new master: an unlock that was first sent to the previous master.
     Gone {
-        /// Of the resource.
+        /// The resource's name.
         #[serde(borrow)]
         name: &'a [u8],
-        /// The lock.
+        /// The lock's ID.
         id: u64,
-        /// Number of what was asked.
+        /// The request's sequence number.
         op: u32,
-        /// What was written.
+        /// The value block, if the unlock wrote it.
         value: Option<Value>,
     },
-    /// To the master: do not wait for that any more.
+    /// To the master: cancel a pending request.
     Cancel {
-        /// Of its resource.
+        /// The resource's shard.
         family: u16,
-        /// The lock.
+        /// The lock's ID.
         id: u64,
-        /// Number of what was asked.
+        /// The sequence number of the request to cancel.
         op: u32,
     },
-    /// From the master: how it ended.
+    /// From the master: the completion of a request.
     Done {
-        /// Of its resource.
+        /// The resource's shard.
         family: u16,
-        /// The lock.
+        /// The lock's ID.
         id: u64,
-        /// Number of what was asked.
+        /// The request's sequence number.
         op: u32,
-        /// How.
+        /// The result.
         status: Status,
-        /// What the lock holds now.
+        /// The mode that the lock now holds.
         mode: Option<Mode>,
-        /// What the master did with its modes.
+        /// The lock's marks, which say whether the master demoted it or granted its alternate mode.
         marks: u8,
         /// The value block.
         value: Option<Value>,
     },
-    /// From the master: somebody wants what does not go with that lock.
+    /// From the master: this lock blocks another request.
     Blocks {
-        /// Of its resource.
+        /// The resource's shard.
         family: u16,
-        /// The lock.
+        /// The lock's ID.
         id: u64,
-        /// What is wanted.
+        /// The mode that the other request wants.
         mode: Mode,
     },
-    /// From the master: a conversion gave up its old mode, and still waits.
+    /// From the master: a conversion has lost its old mode, and is still waiting.
     Demoted {
-        /// Of its resource.
+        /// The resource's shard.
         family: u16,
-        /// The lock.
+        /// The lock's ID.
         id: u64,
     },
-    /// From the last master to the next one.
+    /// From the previous master to the new one: a resource's value block.
     Value {
-        /// Of the resource.
+        /// The resource's name.
         #[serde(borrow)]
         name: &'a [u8],
-        /// What it is.
+        /// The value block.
         value: Value,
     },
-    /// From the last master to the next one: the value of a name that nobody uses may be lost.
+    /// From the previous master to the new one: the values of idle resources may have been lost.
     Doubtful {
-        /// Of all such names.
+        /// The affected shard.
         family: u16,
     },
-    /// To a new master: it has heard of all locks that the sender has there.
+    /// To a new master: the sender has reported all of its locks in the master's new shards.
     Told {
-        /// The epoch of which it is master.
+        /// The epoch in which the rebuild began.
         epoch: u64,
     },
-    /// Orphans of that process, or of all, are given up.
+    /// Release the orphans of one process, or of all processes.
     Purge {
-        /// 0: of all.
+        /// The process ID, or 0 for all.
         pid: u32,
     },
-    /// To the first member: somebody has waited for long.
+    /// To the first member: a request has waited long enough to suspect a deadlock.
     Suspect,
-    /// From the first member: who waits for whom?
+    /// From the first member: a request for the wait-for graph.
     Search {
-        /// Which question.
+        /// The request's number.
         number: u64,
     },
-    /// Some of those who wait for what the sender is master of.
+    /// Part of the reply to a search: waits on resources that the sender masters.
     Waits {
-        /// Which question.
+        /// The request's number.
         number: u64,
-        /// All were told.
+        /// This is the last part of the reply.
         is_last: bool,
-        /// Them.
+        /// The wait-for edges.
         waits: Vec<Wait>,
-        /// Locks that the sender gave up, of which their masters may not have heard.
+        /// Locks that the sender has released, although their masters may not know yet.
         gone: Vec<u64>,
     },
-    /// From the first member to a master: this one gives way in a deadlock.
+    /// From the first member to a master: cancel this request as a deadlock victim.
     Victim {
-        /// Of the resource.
+        /// The resource's name.
         #[serde(borrow)]
         name: &'a [u8],
-        /// What waits.
+        /// The waiting request.
         waits: Claim,
     },
-    /// The answer to that.
+    /// The reply to `Victim`.
     Judged,
 }
 
-/// A process that asks for locks.
+/// A process that requests locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Process {
-    /// Its node.
+    /// The process's node.
     pub node: NodeId,
-    /// Its number there.
+    /// The process ID on that node.
     pub pid: u32,
 }
 
-/// A lock at one time of its life.
+/// A lock as of one particular request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Claim {
-    /// Whose it is.
+    /// The process that owns the lock.
     pub process: Process,
-    /// By its node's count.
+    /// The lock's ID on its node.
     pub id: u64,
-    /// What was asked of it last.
+    /// The sequence number of the lock's last request.
     pub op: u32,
-    /// What it wants, or holds.
+    /// The requested or granted mode.
     pub mode: Mode,
 }
 
-/// A process that waits for another one.
+/// An edge of the wait-for graph: one process waits for another.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Wait {
-    /// What waits.
+    /// The waiting lock.
     pub waits: Claim,
-    /// What is in the way.
+    /// The blocking lock.
     pub holds: Claim,
-    /// Of the resource.
+    /// The resource's name.
     pub name: Vec<u8>,
-    /// For how long, milliseconds.
+    /// The duration of the wait in milliseconds.
     pub age_ms: u64,
 }
 
-/// A member, as all know it.
+/// A member's entry in the shared state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Present {
-    /// Who.
+    /// The member's node.
     pub node: NodeId,
-    /// It knows who is master of what.
+    /// The member knows the master of each shard.
     pub knows: bool,
-    /// It is about to leave.
+    /// The member is about to leave.
     pub leaves: bool,
-    /// The number of its last question.
+    /// The number of the member's last state request.
     pub asked: u64,
 }
 
-/// From one member to all, at one place of the group's order.
+/// A broadcast to all members, which is delivered at one position in the group's order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Word {
-    /// Who just came asks what it has to know.
+    /// A joining member requests the shared state.
     Ask {
-        /// Counts its questions.
+        /// The request's number.
         number: u64,
     },
-    /// The answer.
+    /// The reply to `Ask`.
     State {
-        /// Who asked.
+        /// The requesting member.
         to: NodeId,
-        /// Which question.
+        /// The request's number.
         number: u64,
-        /// The epoch of the question.
+        /// The epoch of the request.
         epoch: u64,
-        /// Bytes at the end of a name that do not tell families apart.
+        /// The number of bytes at the end of a name that are ignored when its shard is chosen.
         tail: u8,
-        /// Who is there.
+        /// The current members.
         members: Vec<Present>,
-        /// The masters of all families: so many after each other.
+        /// The masters of all shards, run-length encoded.
         masters: Vec<(NodeId, u16)>,
     },
-    /// The sender gives families to another master.
+    /// The sender hands shards over to another master.
     Move {
-        /// Whom.
+        /// The new master.
         to: NodeId,
-        /// Which.
+        /// The shards.
         families: Vec<u16>,
     },
-    /// The sender is about to leave: nothing moves to it.
+    /// The sender is about to leave, so no shard may move to it.
     Leave,
-    /// Messages between the sender and another one were lost.
+    /// Messages between the sender and another member were lost.
     Broken {
-        /// The other one.
+        /// The other member.
         peer: NodeId,
-        /// Since when they had been talking.
+        /// The epoch in which their link was opened.
         since: u64,
     },
 }
 
 impl Word {
-    /// As it goes.
+    /// Encodes the message for the group.
     pub fn encode(&self) -> Vec<u8> {
-        // A vector takes whatever comes.
+        // Serializing into a vector cannot fail.
         postcard::to_extend(self, vec![VERSION]).unwrap_or_default()
     }
 
-    /// None: it is of another release, or nonsense.
+    /// Returns `None` if the message has another version or is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Word> {
         let (&VERSION, rest) = bytes.split_first()? else { return None };
         postcard::from_bytes(rest).ok()
     }
 }
 
-/// What a peer sent that cannot be read. The connection to it has to end.
+/// The reason why a peer's frame was rejected. The connection to that peer must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadFrame {
-    /// It has no room for its head.
+    /// The frame is shorter than its header, or too long.
     #[error("a frame of {0} bytes is shorter than its head, or longer than {FRAME_BYTES_MAX}")]
     Length(usize),
-    /// Not [`VERSION`].
+    /// The frame's version is not [`VERSION`].
     #[error("frames of version {0} are not known here, only {VERSION}")]
     Version(u8),
-    /// Not a message.
+    /// A message in the frame cannot be decoded.
     #[error("message {0} of a frame cannot be read")]
     Message(usize),
-    /// It is ahead of this node, and more than can be kept until that has heard the same.
+    /// The peer is in a later epoch, and has sent more than this node can buffer until it catches up.
     #[error("more than {0} bytes came that are ahead of this node")]
     Ahead(usize),
 }
 
-/// A new frame.
+/// Starts a new frame with its header.
 pub fn head(lockspace: u32, epoch: u64) -> Vec<u8> {
     let mut frame = Vec::with_capacity(256);
     frame.push(VERSION);
@@ -308,12 +308,12 @@ pub fn head(lockspace: u32, epoch: u64) -> Vec<u8> {
     frame
 }
 
-/// Puts a message behind those that a frame has.
+/// Appends a message to a frame.
 pub fn append(frame: &mut Vec<u8>, message: &Message<'_>) {
     *frame = postcard::to_extend(message, std::mem::take(frame)).unwrap_or_default();
 }
 
-/// The lockspace of a frame, and its epoch.
+/// The lockspace ID and the epoch of a frame.
 pub fn read_head(frame: &[u8]) -> Result<(u32, u64), BadFrame> {
     let length = BadFrame::Length(frame.len());
     if frame.len() > FRAME_BYTES_MAX {

@@ -1,179 +1,182 @@
-//! What the control socket carries of locks.
+//! The lock manager's requests and replies on the control socket.
 
 use std::fmt;
 
 use ha_dlm::Mode;
 use serde::{Deserialize, Serialize};
 
-/// Takes a lock for the process that asks: [`Wanted`], answered by [`Held`].
+/// Takes a lock for the calling process. The request is [`Wanted`], and the reply is [`Held`].
 pub const LOCK: &str = "lock.take";
-/// The same for a command that comes back for the answer, so that it needs no connection while it waits: [`Asks`], answered by [`Asked`].
+/// Requests a lock for a command that polls for the result, so that it needs no connection while it waits. The request is
+/// [`Asks`], and the reply is [`Asked`].
 pub const ASK: &str = "lock.ask";
-/// What became of that: [`Ticket`], answered by [`Asked`].
+/// Polls for the result of such a request. The request is [`Ticket`], and the reply is [`Asked`].
 pub const HEAR: &str = "lock.hear";
-/// Gives it up: [`GivesUp`].
+/// Releases a lock. The request is [`GivesUp`].
 pub const UNLOCK: &str = "lock.give";
-/// Waits until it is lost: [`GivesUp`], answered by whether it is.
+/// Waits until a lock is lost. The request is [`GivesUp`], and the reply says whether the lock is lost.
 pub const WATCH: &str = "lock.watch";
-/// The lockspaces of this node: [`Lockspace`].
+/// Lists this node's lockspaces, each as a [`Lockspace`].
 pub const LIST: &str = "lock.spaces";
-/// Who has a resource, and who waits for it: [`About`], answered by [`Why`].
+/// Lists the holders and waiters of a resource. The request is [`About`], and the reply is [`Why`].
 pub const WHY: &str = "lock.why";
-/// All locks that this node knows of in a lockspace: [`About`] without a name, answered by [`Known`].
+/// Lists all locks that this node knows of in a lockspace, each as a [`Known`]. The request is [`About`] without a name.
 pub const DUMP: &str = "lock.dump";
-/// What is waited for, in the lockspaces of all nodes: [`Explained`] for each.
+/// Explains the waits in the lockspaces of all nodes, with one [`Explained`] per lockspace.
 pub const EXPLAIN: &str = "lock.explain";
-/// What the lock manager did last: [`Line`]s.
+/// Returns the lock manager's recent events as [`Line`]s.
 pub const DIARY: &str = "lock.diary";
-/// Comes to a lockspace: [`About`] without a name.
+/// Joins a lockspace. The request is [`About`] without a name.
 pub const JOIN: &str = "lock.join";
-/// Leaves it: [`About`] without a name.
+/// Leaves a lockspace. The request is [`About`] without a name.
 pub const LEAVE: &str = "lock.leave";
 
-/// The longest that one question waits. Where many do it is answered at once, and asked again after [`PAUSE_MS`].
+/// The longest time for which one request blocks. If many are blocked, a request returns immediately, and the client repeats it
+/// after [`PAUSE_MS`].
 pub const WATCH_MS: u64 = 5_000;
-/// See [`WATCH_MS`].
+/// The minimum interval between two polls. See [`WATCH_MS`].
 pub const PAUSE_MS: u64 = 250;
 
-/// The kind of a failure: somebody has to give way in a deadlock, and it was this one.
+/// The failure kind of a request that was chosen as a deadlock victim.
 pub const DEADLOCK: &str = "deadlock";
-/// The kind of a failure that may end by itself: this node has no quorum, or has just lost the lockspace.
+/// The failure kind of a temporary condition: this node has no quorum, or has just lost the lockspace.
 pub const SUSPENDED: &str = "suspended";
 
-/// What a process wants.
+/// A process's lock request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Wanted {
-    /// Where.
+    /// The lockspace's name.
     pub lockspace: String,
-    /// The resource: 1 to 64 bytes.
+    /// The resource's name, of 1 to 64 bytes.
     pub name: String,
-    /// What it is to allow.
+    /// The requested mode.
     pub mode: Mode,
-    /// How long it waits for others; 0: not at all.
+    /// How long to wait for other holders. 0 means not at all.
     pub patience_ms: u64,
-    /// The process that it is for: the lock ends with it.
+    /// The process that owns the lock. The lock is released when it exits.
     pub pid: u32,
 }
 
-/// What a command wants.
+/// A command's lock request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Asks {
-    /// What. Its process is the one that asks, by the word of the socket.
+    /// The request. Its process is the caller, according to the socket's peer credentials.
     pub wanted: Wanted,
-    /// Numbers of descriptors of that process: ends of pipes to read from. The lock ends when nobody has the other end of any of them.
+    /// The caller's descriptors for the read ends of two pipes. The lock is released when the write ends of both are closed
+    /// everywhere.
     pub pipes: [i32; 2],
-    /// A process with a lock that waits for this one: in a deadlock both are one.
+    /// A process that holds a lock and is waiting for the caller. Deadlock detection treats the two as one.
     pub within: Option<u32>,
-    /// It means to leave a value: without it, nobody knows the value any more.
+    /// The caller intends to write the value block. If it ends without doing so, the value is invalidated.
     pub writes: bool,
 }
 
-/// What becomes of a lock that was asked for.
+/// The state of a command's lock request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Asked {
-    /// It is there.
+    /// The lock was granted.
     Held(Held),
-    /// Others have it. The number is for [`Ticket`].
+    /// Others hold the lock. Poll with this number in a [`Ticket`].
     Waits(u64),
-    /// The lockspace cannot be used yet, and why: it is to be asked for again.
+    /// The lockspace is not usable yet, for this reason. Repeat the request later.
     Later(String),
 }
 
-/// Asks for what became of a lock.
+/// A poll for the result of a lock request.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Ticket {
-    /// As [`Asked::Waits`] has it.
+    /// The number from [`Asked::Waits`].
     pub ticket: u64,
-    /// How long others are waited for yet.
+    /// How much longer to wait for other holders.
     pub patience_ms: u64,
 }
 
-/// A lock that a process has.
+/// A granted lock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
-    /// By this node's count.
+    /// The lock's ID on this node.
     pub lock: u64,
-    /// The value block; none: nobody has written one.
+    /// The value block, or `None` if none has been written.
     pub value: Option<Vec<u8>>,
-    /// A node that may have written a newer one was lost.
+    /// A node that may have written a newer value has failed.
     pub is_value_lost: bool,
 }
 
-/// A lock that is given up, or watched.
+/// Identifies a lock to release or to watch.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct GivesUp {
-    /// Where.
+    /// The lockspace's name.
     pub lockspace: String,
-    /// Which.
+    /// The lock's ID.
     pub lock: u64,
-    /// What the value block is to be, where the mode may write it: up to 32 bytes.
+    /// The new value block, of up to 32 bytes. It is written only if the lock's mode allows that.
     #[serde(default)]
     pub value: Option<Vec<u8>>,
 }
 
-/// A lockspace, or a resource there.
+/// Identifies a lockspace, or a resource in it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct About {
-    /// Where.
+    /// The lockspace's name.
     pub lockspace: String,
-    /// Of the resource.
+    /// The resource's name.
     #[serde(default)]
     pub name: String,
 }
 
-/// A lockspace of this node.
+/// The status of one of this node's lockspaces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lockspace {
-    /// Its name.
+    /// The lockspace's name.
     pub name: String,
-    /// Its number, as `dlm_tool ls` shows it.
+    /// The lockspace's ID, as `dlm_tool ls` shows it.
     pub id: u32,
-    /// Whether it can be used: this node has heard what the others have.
+    /// The lockspace is usable, because this node has received its state from the other members.
     pub is_joined: bool,
-    /// Whether this node may act: its side of the cluster has quorum.
+    /// This node's partition has quorum.
     #[serde(default)]
     pub is_quorate: bool,
-    /// Who is in it.
+    /// The node IDs of the members.
     pub members: Vec<u32>,
-    /// Members that came with the last change.
+    /// The number of members that joined in the last change.
     pub joined: usize,
-    /// Those that went.
+    /// The number of members that left or failed in the last change.
     pub removed: usize,
-    /// Those of them that were lost.
+    /// How many of those failed.
     pub failed: usize,
-    /// Changes so far, and those that are over.
+    /// The number of membership changes so far, and the number whose recovery has finished.
     pub changes: (u64, u64),
-    /// Lost nodes whose locks stay until they are fenced.
+    /// The failed nodes, whose locks remain until they are fenced.
     pub fencing: Vec<u32>,
-    /// Locks that this node knows of.
+    /// The number of locks that this node knows of.
     pub locks: usize,
-    /// Those of them that are its own.
+    /// How many of those are its own.
     pub own_locks: usize,
-    /// Resources that this node knows of.
+    /// The number of resources that this node knows of.
     pub resources: usize,
 }
 
-/// Who has a lock, or wants one.
+/// A holder of, or a waiter for, a resource.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Party {
-    /// Its node.
+    /// The holder's node.
     pub node: u32,
-    /// Its process there.
+    /// The process ID on that node.
     pub pid: u32,
-    /// What that is; empty where it cannot be asked.
+    /// The process's name, or empty if it could not be determined.
     #[serde(default)]
     pub command: String,
-    /// By its node's count.
+    /// The lock's ID on that node.
     pub lock: u64,
-    /// What it holds.
+    /// The granted mode.
     pub mode: Option<Mode>,
-    /// What it waits for.
+    /// The requested mode, if the lock is waiting.
     pub wanted: Option<Mode>,
-    /// For how long.
+    /// How long the lock has been in this state.
     pub seconds: f64,
-    /// Its node is lost, and not fenced yet.
+    /// The holder's node has failed and is not fenced yet.
     pub is_lost: bool,
-    /// Its process left the lock behind.
+    /// The lock's process has exited.
     pub is_orphan: bool,
 }
 
@@ -187,66 +190,66 @@ impl fmt::Display for Party {
 }
 
 impl Party {
-    /// Who is in the way, in words.
+    /// Describes the first holder, for messages.
     pub fn first_of(holders: &[Party]) -> String {
         holders.first().map_or_else(|| "another node".to_owned(), Party::to_string)
     }
 }
 
-/// Why a resource is not to be had.
+/// The reasons why a resource is unavailable.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Why {
-    /// Who decides.
+    /// The resource's master.
     pub master: u32,
-    /// Who has it.
+    /// The granted locks.
     pub holders: Vec<Party>,
-    /// Who waits, in order.
+    /// The waiting locks, in order.
     pub waiters: Vec<Party>,
-    /// What nothing is granted for until it is over, in words.
+    /// Descriptions of what blocks all grants on the resource.
     pub waits_for: Vec<String>,
-    /// Its master did not answer: these are the locks of the asked node alone.
+    /// The master did not reply, so only the locks of the queried node are listed.
     #[serde(default)]
     pub is_partial: bool,
-    /// Holders and waiters that are left out, since there are so many.
+    /// The number of holders and waiters that were omitted because there are too many.
     #[serde(default)]
     pub more: usize,
 }
 
-/// Something that the lock manager did.
+/// An entry in the lock manager's event log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line {
-    /// When, in seconds since 1970.
+    /// The time in seconds since 1970.
     pub unix: u64,
-    /// Where; empty: it is about all lockspaces.
+    /// The lockspace, or empty if the event concerns all of them.
     pub lockspace: String,
-    /// What.
+    /// The message.
     pub text: String,
 }
 
-/// What is waited for in a lockspace.
+/// The waits in one lockspace.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Explained {
-    /// Its name.
+    /// The lockspace's name.
     pub lockspace: String,
-    /// What recovery waits for, in words.
+    /// Descriptions of what recovery is waiting for.
     pub waits_for: Vec<String>,
-    /// Resources that somebody waits for, by their names; those with the longest waits first.
+    /// The resources that have waiters, by name, longest wait first.
     pub contended: Vec<(String, Why)>,
-    /// Such resources that are left out.
+    /// The number of such resources that were omitted.
     pub more: usize,
     /// The last deadlocks, newest first.
     pub deadlocks: Vec<Line>,
-    /// Members that did not answer: what they decide on is missing.
+    /// The members that did not reply. The resources that they master are missing.
     pub silent: Vec<u32>,
 }
 
-/// A lock, and where.
+/// A lock with its resource, as listed in a dump.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Known {
-    /// The resource; what is no text stands there as its bytes.
+    /// The resource's name. Bytes that are not valid UTF-8 are replaced.
     pub name: String,
-    /// Who decides on it.
+    /// The resource's master.
     pub master: u32,
-    /// Whose.
+    /// The lock's holder or waiter.
     pub party: Party,
 }

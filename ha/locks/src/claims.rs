@@ -1,5 +1,5 @@
-//! Locks for commands that come back for the answer. Pipes say how long each is for: as with flock(1), as long as anybody has
-//! inherited one.
+//! Locks for commands that poll for the result. Pipes determine each lock's lifetime: as with flock(1), it lasts as long as any
+//! process has inherited one.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -16,32 +16,32 @@ use crate::driver::{Driver, Input};
 use crate::locks::{Locks, QUICK, Trouble, held};
 use crate::processes;
 
-/// What somebody asked for.
+/// A command's lock request.
 pub(crate) struct Claim {
     lockspace: String,
-    /// The resource.
+    /// The resource's name.
     pub name: String,
     pub lock: LockId,
-    /// Who asked, and in whose name.
+    /// The requesting process, and the process that stands for it in deadlock detection.
     pid: u32,
     party: u32,
     writes: bool,
-    /// It waits for others, and not only for its master's answer.
+    /// The request waits for other holders, and not only for its master's reply.
     queues: bool,
-    /// Its users have to end. They have once nobody else has this.
+    /// Set when the lock's users must be terminated. They have all exited once this is the only reference.
     is_lost: Arc<AtomicBool>,
     done: Option<Completion>,
-    /// Who waits for that at this moment.
+    /// Wakes the caller that is currently waiting for the result.
     tell: Option<SyncSender<()>>,
 }
 
 pub(crate) type Claims = HashMap<u64, Claim>;
 
 impl Driver {
-    /// Asks for a lock that is given up when nobody has the other end of any of `pipes`. Gives its ticket.
+    /// Requests a lock that is released when the write ends of both `pipes` are closed everywhere. Returns its ticket.
     pub fn claim(&mut self, now: Mono, asks: &Asks, pipes: [OwnedFd; 2]) -> Result<u64, Trouble> {
         let (wanted, ticket) = (&asks.wanted, self.number());
-        // One that has ended is nobody's party.
+        // If the process in `within` no longer has a claim, the caller stands for itself.
         let party_of = |pid| self.claims.values().find(|claim| claim.pid == pid).map(|claim| claim.party);
         let (pid, party) = (wanted.pid, asks.within.and_then(party_of).unwrap_or(wanted.pid));
         let tries = if wanted.patience_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
@@ -72,7 +72,7 @@ impl Driver {
         Ok(ticket)
     }
 
-    /// Something that was asked for ended.
+    /// Records the completion of a claim's request.
     pub fn claim_done(&mut self, done: Completion) {
         if let Some(claim) = self.claims.get_mut(&done.token) {
             claim.done = Some(done);
@@ -80,7 +80,8 @@ impl Driver {
         }
     }
 
-    /// How that ended, with its name. None: not yet, and `tell` is dropped once it has. An error where nobody knows of it any more.
+    /// The resource's name and the request's completion. Returns `None` if the request is pending, and drops `tell` when it
+    /// completes. Fails if the ticket is no longer known.
     pub fn hear_claim(
         &mut self,
         ticket: u64,
@@ -99,33 +100,33 @@ impl Driver {
         Ok(Some((name, done)))
     }
 
-    /// Nobody waits for it any more. It may have been granted just now.
+    /// Cancels a claim's wait. The lock may have been granted just now.
     pub fn cancel_claim(&mut self, now: Mono, ticket: u64) {
         if let Some(claim) = self.claims.get(&ticket).filter(|claim| claim.queues)
             && let Some(space) = self.dlm.lockspace(&claim.lockspace)
         {
-            // One that is granted has nothing to cancel.
+            // A granted lock has nothing to cancel.
             let _ = space.cancel(now, claim.lock);
         }
     }
 
-    /// Nobody is left who could use it.
+    /// Releases a claim's lock, because all of its users have gone.
     pub fn let_go(&mut self, now: Mono, ticket: u64) {
         let Some(claim) = self.claims.remove(&ticket) else { return };
         if let Some(space) = self.dlm.lockspace(&claim.lockspace) {
             let spoils = if claim.writes { Flags::IVVALBLK } else { Flags::NONE };
-            // One that was given up in order is gone, or on its way.
+            // This fails if the lock was already released normally, or its unlock is in flight.
             let _ = space.unlock(now, claim.lock, Flags::FORCEUNLOCK.with(spoils), 0, None);
         }
     }
 
-    /// Whoever has a lock there has to end.
+    /// Tells all commands with a lock in this lockspace to terminate.
     pub fn end_users(&mut self, lockspace: &str) {
         let all = self.claims.values().filter(|claim| claim.lockspace == lockspace);
         all.for_each(|claim| claim.is_lost.store(true, Ordering::Release));
     }
 
-    /// All of them are gone with their lockspace. Gives what is there as long as users of locks are.
+    /// Drops all claims in a lockspace. Returns references that stay alive for as long as users of the granted locks exist.
     pub fn drop_claims(&mut self, lockspace: &str) -> Vec<Weak<AtomicBool>> {
         let gone = self.claims.extract_if(|_, claim| claim.lockspace == lockspace);
         let has_it = |claim: &Claim| claim.done.is_some_and(|done| done.status == Status::Granted);
@@ -134,7 +135,7 @@ impl Driver {
 }
 
 impl Locks {
-    /// Asks for a lock for a command that comes back for the answer.
+    /// Requests a lock for a command that polls for the result.
     pub fn claim(&self, asks: &Asks) -> Result<Asked, Trouble> {
         let wanted = &asks.wanted;
         if !self.enter(&wanted.lockspace, 0)? {
@@ -148,14 +149,14 @@ impl Locks {
         self.hear(Ticket { ticket, patience_ms })
     }
 
-    /// What became of it. Waits for that where not too many do.
+    /// Polls for a request's result. Blocks for it unless too many callers already do.
     pub fn hear(&self, Ticket { ticket, patience_ms }: Ticket) -> Result<Asked, Trouble> {
         let place = self.hears.take();
         let limit = if place.is_some() { patience_ms.min(WATCH_MS) } else { 0 };
         let mut done = self.hear_within(ticket, Duration::from_millis(limit))?;
         if done.is_none() && limit >= patience_ms {
             self.ask(move |driver, now| driver.cancel_claim(now, ticket))?;
-            // What is cancelled, or does not wait for others, ends as soon as its master has heard of it.
+            // A cancelled or NOQUEUE request completes as soon as its master receives it.
             done = self.hear_within(ticket, QUICK)?;
             if done.is_none() {
                 return Err(Trouble::Failed("the master of this lock does not answer".into()));
@@ -171,7 +172,7 @@ impl Locks {
         if done.is_some() || limit.is_zero() {
             return Ok(done);
         }
-        // Nothing is sent: it ends when there is something to hear.
+        // Nothing is ever sent. The channel is disconnected when the result is ready.
         let _: Result<(), _> = told.recv_timeout(limit);
         self.ask(move |driver, _| driver.hear_claim(ticket, None))?
     }

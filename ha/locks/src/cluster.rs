@@ -1,4 +1,4 @@
-//! What the lock manager needs of the cluster that its node is in.
+//! The interface that the lock manager needs from its node's cluster.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,26 +8,26 @@ use base::{Mono, NodeId};
 use ha_node::group::News;
 use ha_stream::Terms;
 
-/// The cluster.
+/// The cluster, as the lock manager sees it.
 pub trait Cluster: Send + Sync + 'static {
-    /// This node.
+    /// This node's ID.
     fn me(&self) -> Result<NodeId, String>;
-    /// Makes it a member of a group.
+    /// Joins a group.
     fn join(&self, group: &str) -> Result<Arc<dyn Member>, String>;
-    /// By what terms another node is met. May read files.
+    /// The parameters for a handshake with another node. May read files.
     fn terms(&self, peer: NodeId) -> Result<Terms, String>;
-    /// Where a node is to be found, this one too. May ask a name service.
+    /// The addresses of a node, which may be this one. May query a name service.
     fn addresses(&self, node: NodeId) -> Vec<IpAddr>;
 }
 
-/// This node as a member of a group, until it is dropped.
+/// This node's membership in a group, which lasts until it is dropped.
 pub trait Member: Send + Sync {
-    /// What the group hears next; none: nothing came in that time.
+    /// The group's next event, or `None` if none arrives within `patience`.
     fn next(&self, patience: Duration) -> Option<News>;
-    /// Says something to all.
+    /// Broadcasts a message to the group.
     fn send(&self, bytes: &[u8]) -> Result<(), String>;
-    /// All that it had before it was evicted is given up.
+    /// Confirms that everything held before an eviction has been released.
     fn released(&self);
-    /// Until when the node may act.
+    /// The time at which the node's lease expires.
     fn acts_until(&self) -> Mono;
 }

@@ -1,4 +1,4 @@
-//! What the lock manager did last, for people: `dlm_tool dump`, and the deadlocks of `plinth dlm explain`.
+//! The lock manager's recent events, for `dlm_tool dump` and for the deadlocks in `plinth dlm explain`.
 
 use std::collections::VecDeque;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -7,11 +7,11 @@ use ha_dlm::wire::{Claim, Wait};
 
 use crate::api::Line;
 
-/// Lines that are kept.
+/// The maximum number of lines retained.
 const LINES_MAX: usize = 1000;
-/// Deadlocks that are told of.
+/// The maximum number of deadlocks reported.
 const DEADLOCKS_MAX: usize = 5;
-/// Waits of a deadlock that are named.
+/// The maximum number of waits listed for one deadlock.
 const WAITS_MAX: usize = 16;
 const DEADLOCK: &str = "deadlock: ";
 
@@ -19,7 +19,7 @@ const DEADLOCK: &str = "deadlock: ";
 pub(crate) struct Diary(VecDeque<Line>);
 
 impl Diary {
-    /// Without a lockspace it is about all of them.
+    /// Adds a line. An empty `lockspace` means that it concerns all lockspaces.
     pub fn note(&mut self, lockspace: &str, text: String) {
         if self.0.len() == LINES_MAX {
             self.0.pop_front();
@@ -32,14 +32,14 @@ impl Diary {
         self.0.iter().cloned().collect()
     }
 
-    /// The last ones that this node has found there, newest first.
+    /// The most recent deadlocks that this node found in a lockspace, newest first.
     pub fn deadlocks(&self, lockspace: &str) -> Vec<Line> {
         let is_one = |line: &&Line| line.lockspace == lockspace && line.text.starts_with(DEADLOCK);
         self.0.iter().rev().filter(is_one).take(DEADLOCKS_MAX).cloned().collect()
     }
 }
 
-/// A circle of waits in words. The first of them gives way.
+/// Describes a cycle of waits. The first wait is the victim.
 pub(crate) fn deadlock(circle: &[Wait]) -> String {
     let who = |claim: &Claim| format!("process {} on node {}", claim.process.pid, claim.process.node);
     let one = |Wait { waits, holds, name, .. }: &Wait| {

@@ -1,4 +1,4 @@
-//! The thread that the machine lives on.
+//! The thread that runs the lock manager's state machine.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::atomic::AtomicBool;
@@ -20,13 +20,14 @@ use crate::progress::Progress;
 use crate::session::Sessions;
 use crate::spaces::{Space, Watcher};
 
-/// How often it is looked until when the node may act.
+/// How often the node's lease is reread.
 const LEASE_LOOK: Duration = Duration::from_millis(50);
-/// Before a member that could not be reached is called again.
+/// The delay before reconnecting to an unreachable member.
 const AGAIN: Duration = Duration::from_millis(500);
-/// Inputs that are taken before what follows from them goes out: together.
+/// The number of inputs that are processed before their outputs are sent as one batch.
 const BATCH: usize = 256;
-/// Bytes for a member that is not connected: beyond that it is told anew.
+/// The maximum number of bytes queued for a disconnected member. Beyond that they are dropped, and the locks are reported again
+/// later.
 const UNSENT_MAX: usize = 16 << 20;
 
 pub(crate) type Call = Box<dyn FnOnce(&mut Driver, Mono) + Send>;
@@ -34,7 +35,7 @@ pub(crate) type Call = Box<dyn FnOnce(&mut Driver, Mono) + Send>;
 pub(crate) enum Input {
     Call(Call),
     News(String, News),
-    /// A group cannot be spoken to, or has ended.
+    /// A group no longer accepts messages, or has ended.
     Parted(String, String),
     Made(Made),
     NotMade(NodeId, String),
@@ -50,7 +51,7 @@ pub(crate) enum Input {
         why: String,
     },
     Exit(u32),
-    /// Nobody is left who could use what this ticket is for.
+    /// All users of the lock with this ticket have gone.
     Left(u64),
 }
 
@@ -64,14 +65,14 @@ pub(crate) struct Driver {
     pub unsent: BTreeMap<NodeId, (VecDeque<Vec<u8>>, usize)>,
     calling: BTreeMap<NodeId, String>,
     serial: u64,
-    /// By the token of what they asked for.
+    /// The callers that wait for a completion, by the token of their request.
     pub waiting: HashMap<u64, SyncSender<Completion>>,
-    /// Who wants to know when a lock is lost.
+    /// The callers that wait for the loss of a lock.
     pub watchers: Vec<Watcher>,
     pub processes: BTreeSet<u32>,
-    /// By their tickets.
+    /// The commands' claims, by ticket.
     pub claims: Claims,
-    /// There as long as something of this daemon relies on locks.
+    /// References that stay alive for as long as a part of this daemon relies on locks.
     pub relying: Vec<Weak<AtomicBool>>,
     pub answers: HashMap<u64, SyncSender<Vec<u8>>>,
     pub sessions: Sessions,
@@ -136,7 +137,7 @@ impl Driver {
         }
     }
 
-    /// Another number for what somebody waits for.
+    /// A new number for a request, ticket or connection.
     pub fn number(&mut self) -> u64 {
         self.serial += 1;
         self.serial
@@ -203,7 +204,7 @@ impl Driver {
         }
     }
 
-    /// What follows from all that happened.
+    /// Sends the state machine's frames and group messages, and delivers its events.
     fn settle(&mut self, now: Mono) {
         while let Some((to, frame)) = self.dlm.poll_frame() {
             self.send(now, to, frame);
@@ -233,13 +234,13 @@ impl Driver {
         match event {
             Event::Done(done) => {
                 if let Some(waits) = self.waiting.remove(&done.token) {
-                    // Who gave up has its lock given back by the one that it was for.
+                    // If the caller has timed out, the lock is released when its process exits.
                     let _ = waits.try_send(done);
                 } else {
                     self.claim_done(done);
                 }
             }
-            // Processes keep what they have until they are done with it.
+            // Processes keep their locks until they are done with them.
             Event::Blocks { .. } => {}
             Event::Deadlock(circle) => {
                 let text = diary::deadlock(&circle);
@@ -262,7 +263,7 @@ impl Driver {
         }
     }
 
-    /// A process has locks: they end with it.
+    /// Watches a process, so that its locks are released when it exits.
     pub fn watch(&mut self, pid: u32) -> std::io::Result<()> {
         if !self.processes.contains(&pid) {
             let inbox = self.inbox.clone();
@@ -272,9 +273,9 @@ impl Driver {
         Ok(())
     }
 
-    // Other members.
+    // Connections to other members.
 
-    /// The one with the lower number makes the connection.
+    /// Connects to members with a higher node ID. The node with the lower ID always opens the connection.
     fn call_members(&mut self) {
         let members = self.dlm.list().into_iter().flat_map(|(.., change)| change.members);
         let wanted: BTreeSet<NodeId> = members.filter(|node| *node > self.me).collect();
@@ -292,7 +293,7 @@ impl Driver {
         }
     }
 
-    /// `why` it could not be reached before is told once.
+    /// Connects to `peer` after `pause`. `why` is the previous error, which is not logged again.
     fn call(&mut self, peer: NodeId, why: String, pause: Duration) {
         let (cluster, inbox) = (Arc::clone(&self.cluster), self.inbox.clone());
         let body = move || {
@@ -331,14 +332,14 @@ impl Driver {
         match kind {
             Kind::Hello => {}
             Kind::Frame => {
-                // Who heard of a view first is ahead of this node for a moment: that is kept, up to a limit.
+                // A peer that learned of a view first is briefly ahead of this node. Its frames are buffered, up to a limit.
                 if let Err(why) = self.dlm.handle_frame(now, peer, body) {
                     self.end(now, peer, &why.to_string());
                 }
             }
             Kind::Question => {
                 let Some((number, question)) = body.split_first_chunk::<8>() else { return };
-                // What a later version asks has no answer here.
+                // Ignore queries that only a later version knows.
                 let Ok(question) = serde_json::from_slice(question) else { return };
                 let answer = serde_json::to_vec(&self.answer(now, question));
                 let answer = [&number[..], &answer.unwrap_or_default()].concat();
@@ -355,7 +356,7 @@ impl Driver {
         }
     }
 
-    /// False where there is no connection to that node.
+    /// Sends a message to a node. Returns false if there is no connection to it.
     pub fn say(&mut self, now: Mono, to: NodeId, kind: Kind, body: &[u8]) -> bool {
         let Some(link) = self.links.get(&to) else { return false };
         if !link.send(kind, body) {
@@ -390,13 +391,13 @@ impl Driver {
         }
     }
 
-    /// Whether there is no connection to another node, and none is to come.
+    /// Whether another node is neither connected nor a member of any shared lockspace.
     pub fn is_stranger(&self, node: NodeId) -> bool {
         let is_member = self.dlm.list().iter().any(|(.., change)| change.members.contains(&node));
         node != self.me && !is_member && !self.links.contains_key(&node)
     }
 
-    /// Members that are not connected, and why.
+    /// The members that are not connected, each with the reason.
     pub fn unreached(&self) -> Vec<(NodeId, String)> {
         self.calling.iter().filter(|(_, why)| !why.is_empty()).map(|(id, why)| (*id, why.clone())).collect()
     }

@@ -1,4 +1,5 @@
-//! All processes that belong to a command: those it started, and those that have inherited its pipe, whoever their parent is now.
+//! The process tree of a command: the processes that it started, and those that have inherited its pipe, whatever their current
+//! parent.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,38 +10,38 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// How long they have to end by themselves.
+/// How long the processes have to exit after SIGTERM.
 const GRACE: Duration = Duration::from_secs(1);
-/// How often it is looked who is left of those that were killed: they may have started others meanwhile.
+/// How often to look for survivors after SIGKILL, because killed processes may have started others in the meantime.
 const ROUNDS: usize = 100;
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// See the module.
+/// The processes that belong to one command, identified by its pipe and its head process.
 #[derive(Debug)]
 pub struct Family {
-    /// As the links in /proc/PID/fd name it: `pipe:[4711]`.
+    /// The pipe as the links in /proc/PID/fd show it, such as `pipe:[4711]`.
     pipe: PathBuf,
-    /// Whose children belong to it, whatever they have closed.
+    /// The process whose descendants belong to the tree even if they have closed the pipe.
     head: Option<u32>,
 }
 
-/// Its parent; none: it has ended.
+/// The parent of a process, or `None` if the process has exited.
 fn parent(process: &Path) -> Option<u32> {
     let stat = std::fs::read_to_string(process.join("stat")).ok()?;
-    // The name before may have anything in it.
+    // Split after the command name, which may contain any character.
     let mut fields = stat.rsplit_once(") ")?.1.split(' ');
     let state = fields.next()?;
     fields.next()?.parse().ok().filter(|_| !matches!(state, "Z" | "X"))
 }
 
 impl Family {
-    /// By either end of the pipe. The process `head` is not of it, but all that it has started is.
+    /// Identifies a tree by either end of its pipe. All descendants of `head` belong to it. The calling process never does.
     pub fn of(pipe: &impl AsFd, head: Option<u32>) -> io::Result<Family> {
         let number = pipe.as_fd().as_raw_fd();
         Ok(Family { pipe: std::fs::read_link(format!("/proc/self/fd/{number}"))?, head })
     }
 
-    /// Whether a process can write into the pipe. plinthd reads from it.
+    /// Whether a process has the pipe open for writing. plinthd has only the read end.
     fn inherited(&self, process: &Path) -> bool {
         let Ok(all) = std::fs::read_dir(process.join("fd")) else { return false };
         all.flatten().any(|fd| {
@@ -50,7 +51,7 @@ impl Family {
         })
     }
 
-    /// All but this process.
+    /// All processes of the tree, except this one.
     fn members(&self) -> Vec<u32> {
         let me = std::process::id();
         let Ok(processes) = std::fs::read_dir("/proc") else { return Vec::new() };
@@ -61,7 +62,7 @@ impl Family {
         let all: BTreeMap<u32, (u32, bool)> = processes.collect();
         let belongs = |pid: &u32| {
             let mut at = *pid;
-            // Parents that change meanwhile could make a circle.
+            // Bound the walk, because reparenting during the scan could create a cycle.
             for _ in 0..all.len() {
                 match all.get(&at) {
                     _ if Some(at) == self.head => return true,
@@ -75,7 +76,7 @@ impl Family {
         all.keys().copied().filter(|pid| *pid != me && belongs(pid)).collect()
     }
 
-    /// Whether any of it runs.
+    /// Whether any process of the tree is running.
     fn is_there(&self) -> bool {
         !self.members().is_empty()
     }
@@ -83,13 +84,13 @@ impl Family {
     fn send(&self, signal: Signal) -> bool {
         let all = self.members();
         for pid in all.iter().filter_map(|pid| Pid::from_raw(i32::try_from(*pid).ok()?)) {
-            // One that has ended meanwhile needs none.
+            // The process may have exited in the meantime.
             let _ = kill_process(pid, signal);
         }
         !all.is_empty()
     }
 
-    /// Ends all of them: SIGTERM, and SIGKILL a second later. Gives those that do not end.
+    /// Terminates all processes with SIGTERM, and with SIGKILL a second later. Returns those that survive.
     pub fn end(&self) -> Vec<u32> {
         self.send(Signal::TERM);
         let until = Instant::now() + GRACE;
@@ -106,7 +107,8 @@ impl Family {
     }
 }
 
-/// Held by a test that starts processes: until it runs its program, each has the pipes of all other tests, and would be ended for that.
+/// Serializes the tests that start processes. Until a child executes its program, it holds the pipes of all other tests, and
+/// would be killed for that.
 #[cfg(test)]
 pub(crate) fn alone() -> std::sync::MutexGuard<'static, ()> {
     static STARTS: std::sync::Mutex<()> = std::sync::Mutex::new(());
@@ -132,7 +134,7 @@ mod tests {
         for child in [&mut heir, &mut reader] {
             child.kill().unwrap();
         }
-        // One that nobody has waited for yet has ended all the same.
+        // A zombie counts as exited.
         while parent(Path::new(&format!("/proc/{}", heir.id()))).is_some() {
             std::thread::yield_now();
         }

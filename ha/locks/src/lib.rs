@@ -1,4 +1,4 @@
-//! The lock manager of a node ([`ha_dlm`]) with its threads and connections.
+//! A node's lock manager ([`ha_dlm`]), with its threads and connections.
 //!
 //! ```text
 //!   callers ── Locks ──▶ ┌ "locks": one thread ┐ ◀── News ── a thread for each lockspace's group
@@ -6,14 +6,14 @@
 //!   TCP, encrypted ────▶ └─────────────────────┘ ──▶ a writer for each member
 //! ```
 //!
-//! Between two members there is one connection, made by the one with the lower number, and encrypted by the cluster's key ([`ha_stream`]).
-//! Where it breaks, the machine tells the other end anew what it has. A node that wants to know of a lockspace that it is not in
-//! makes one, too.
+//! Each pair of members has one connection, which the node with the lower ID opens, encrypted with the cluster key
+//! ([`ha_stream`]). If it breaks, the state machine reports its locks to the peer again. A node also opens a connection to query
+//! a lockspace that it has not joined.
 //!
-//! Locks belong to processes ([`Locks::lock`]), or to a command and all that it has started ([`Locks::claim`]). Whoever ends gives up what it held,
-//! however it ended; a lockspace that this node loses takes all of its locks along, and whoever held one hears of it ([`Locks::wait_for_loss`]).
-//! The other nodes may have these locks once their users here have ended. A part of the daemon that has many locks, and waits for none, opens a
-//! [`session`].
+//! Locks belong to a process ([`Locks::lock`]), or to a command and everything that it has started ([`Locks::claim`]). They are
+//! released when their owner exits, however it exits. If this node loses a lockspace, it loses all of its locks there, and their
+//! holders are notified ([`Locks::wait_for_loss`]). Other nodes can get those locks once their users on this node have exited. A
+//! part of the daemon that has many locks and must not block on any opens a [`session`].
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod api;

@@ -1,7 +1,7 @@
 //! Connections between the lock managers of two nodes.
 //!
-//! A caller says who it is, both prove the cluster's key, and then each message has its length before it: a frame of the machine, a question
-//! or an answer.
+//! The connecting node sends its ID, and both sides prove that they have the cluster key. After that, each message is prefixed
+//! with its length, and is a frame of the state machine, a query or a reply.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -18,17 +18,18 @@ use rustix::net::sockopt;
 
 use crate::cluster::Cluster;
 
-/// Where lock managers listen: the port of the kernel's.
+/// The port on which lock managers listen. The kernel's DLM uses the same one.
 pub const PORT: u16 = 21064;
 
 const MAGIC: [u8; 4] = *b"PLLK";
 const VERSION: u8 = 1;
-/// Bytes of a message: a frame is no longer, nor is an answer.
+/// The maximum size of a message, whether it is a frame or a reply.
 const MESSAGE_MAX: usize = ha_dlm::wire::FRAME_BYTES_MAX + 1;
-/// Bytes that wait for a writer. A recovery tells of all locks and values of a node at once, in less than 200 bytes each: with less room the
-/// connection would end, and the next one begin with the same. A member that takes nothing is given up much earlier, after [`PATIENCE`].
+/// The maximum number of bytes queued for a writer. Recovery reports all of a node's locks and values at once, in less than 200
+/// bytes each. With a lower limit, the connection would end, and the next one would fail in the same way. A peer that accepts no
+/// data times out much earlier, after [`PATIENCE`].
 const WAITING_BYTES_MAX: usize = 200 * (ha_dlm::OWN_LOCKS_MAX + ha_dlm::IDLE_MAX);
-/// How long the other end may take for a step of the handshake, and to take what it is sent.
+/// The timeout for each step of the handshake, and for the peer to accept data.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// A connection ends after the peer has acknowledged nothing for this long, also an idle one. The failed reconnects that follow
@@ -36,18 +37,18 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(15);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a message is.
+/// The type of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Proves that the caller is there.
+    /// Shows that the connecting node is really present.
     Hello = 0,
-    /// Of the machine.
+    /// A frame of the state machine.
     Frame = 1,
     Question = 2,
     Answer = 3,
 }
 
-/// A connection whose ends know each other.
+/// A connection whose handshake has completed.
 pub(crate) struct Made {
     pub peer: NodeId,
     pub socket: TcpStream,
@@ -55,7 +56,7 @@ pub(crate) struct Made {
     opener: LooseOpener,
 }
 
-/// What the driver has of it.
+/// The driver's handle to a connection.
 pub(crate) struct Link {
     pub number: u64,
     socket: TcpStream,
@@ -65,7 +66,7 @@ pub(crate) struct Link {
 
 impl Drop for Link {
     fn drop(&mut self) {
-        // One that is closed already has ended.
+        // This fails only if the socket is already closed.
         let _ = self.socket.shutdown(std::net::Shutdown::Both);
     }
 }
@@ -99,7 +100,7 @@ pub(crate) fn call(cluster: &dyn Cluster, peer: NodeId) -> Result<Made, String> 
     Err(why)
 }
 
-/// Somebody connected.
+/// Performs the handshake on an incoming connection.
 pub(crate) fn welcome(cluster: &dyn Cluster, mut socket: TcpStream) -> Result<Made, String> {
     let mut preface = [0; 9];
     socket.set_read_timeout(Some(PATIENCE)).map_err(|e| e.to_string())?;
@@ -153,7 +154,8 @@ fn write(socket: &mut TcpStream, sealer: &mut Sealer, messages: &[Vec<u8>]) -> R
 }
 
 impl Made {
-    /// Has what comes `heard`, in order, until it says no or nothing comes any more; then `ended` is called. Both on threads of their own.
+    /// Starts the reader and writer threads. The reader passes each message to `heard` in order, until that returns false or the
+    /// connection ends, and then calls `ended`.
     pub fn start(
         self,
         number: u64,
@@ -180,7 +182,7 @@ impl Made {
 }
 
 impl Link {
-    /// False where the other end takes too little, or is gone.
+    /// Queues a message. Returns false if the peer is too slow or has gone.
     pub fn send(&self, kind: Kind, body: &[u8]) -> bool {
         let message = message(kind, body);
         self.waiting_bytes.fetch_add(message.len(), Ordering::Relaxed) < WAITING_BYTES_MAX
@@ -191,11 +193,11 @@ impl Link {
 fn send(mut socket: TcpStream, sealer: LooseSealer, waiting: &Receiver<Vec<u8>>, bytes: &AtomicUsize) {
     let mut sealer = sealer.settle();
     while let Ok(first) = waiting.recv() {
-        // All that is there goes out together.
+        // Send all queued messages in one batch.
         let messages: Vec<Vec<u8>> = std::iter::once(first).chain(waiting.try_iter().take(64)).collect();
         bytes.fetch_sub(messages.iter().map(Vec::len).sum(), Ordering::Relaxed);
         if write(&mut socket, &mut sealer, &messages).is_err() {
-            // The reader says so.
+            // The reader reports the end of the connection.
             let _ = socket.shutdown(std::net::Shutdown::Both);
             return;
         }
@@ -231,7 +233,7 @@ fn receive(
                 1 => Kind::Frame,
                 2 => Kind::Question,
                 3 => Kind::Answer,
-                // A later version may say more.
+                // Ignore message types that only a later version knows.
                 _ => Kind::Hello,
             };
             if !heard(kind, message[1..].to_vec()) {
@@ -244,7 +246,7 @@ fn receive(
     }
 }
 
-/// Accepts who connects to this node's addresses, until `made` says no. The listening sockets are bound before it returns.
+/// Accepts connections on this node's addresses, and passes them to `made`. The listening sockets are bound before this returns.
 pub(crate) fn listen(
     cluster: &Arc<dyn Cluster>,
     made: impl Fn(Made) -> bool + Clone + Send + 'static,
@@ -281,7 +283,7 @@ fn accept(
             std::thread::sleep(Duration::from_millis(50));
             continue;
         };
-        // Strangers may connect and say nothing.
+        // Limit concurrent handshakes, because unauthenticated peers may connect and send nothing.
         if Arc::strong_count(&callers) > 2 * base::NODES_MAX {
             continue;
         }
@@ -293,7 +295,7 @@ fn accept(
             }
             drop(place);
         };
-        // Without a thread for it, it calls again.
+        // If no thread can be started, the peer connects again.
         let _ = std::thread::Builder::new().name("lock-caller".into()).spawn(body);
     }
 }

@@ -1,4 +1,4 @@
-//! The handle on the lock manager, for threads that may wait.
+//! The blocking interface to the lock manager.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
@@ -14,32 +14,32 @@ use crate::driver::{Driver, Input};
 use crate::links;
 use crate::spaces::Watcher;
 
-/// Inputs that wait for the thread: beyond that, whoever has one waits.
+/// The capacity of the thread's input queue. Further senders block.
 const INPUTS_MAX: usize = 8192;
-/// How long the thread may take for an answer.
+/// The timeout for a reply from the lock manager's thread.
 pub(crate) const QUICK: Duration = Duration::from_secs(5);
-/// How long a lockspace may take until it can be used, or is left in order.
+/// The timeout for joining a lockspace.
 const JOIN: Duration = Duration::from_secs(60);
-/// Questions that wait for a lock at the same time, and those for the loss of one.
+/// The maximum numbers of callers that block concurrently for a lock, and for the loss of a lock.
 const HEARS_MAX: usize = 32;
 const WATCHES_MAX: usize = 8;
 
-/// Why a lock is not to be had, or a question has no answer.
+/// The reason why a lock request or a query failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Trouble {
-    /// Others have it, and did not give it up in time.
+    /// Others hold the lock, and did not release it in time.
     #[error("{0} is in use")]
     Busy(String),
-    /// Processes waited for each other, and this one gives way.
+    /// The request was chosen as a deadlock victim.
     #[error("{0} and others wait for each other: this request gives way; `plinth dlm explain` names them")]
     Deadlock(String),
-    /// The machine refuses.
+    /// The state machine refused the request.
     #[error("{0}")]
     Refused(#[from] Refusal),
-    /// The lockspace was lost meanwhile, and all of this node's locks there.
+    /// This node has lost the lockspace in the meantime, with all of its locks there.
     #[error("{0}: this node has lost the lockspace")]
     Lost(String),
-    /// There is no such lockspace, or no cluster.
+    /// Any other failure, such as a missing lockspace or cluster.
     #[error("{0}")]
     Failed(String),
 }
@@ -50,7 +50,7 @@ impl Trouble {
     }
 }
 
-/// Has the lock manager's thread do something, and waits for that.
+/// Runs `call` on the lock manager's thread, and waits for its result.
 pub(crate) fn call<T: Send + 'static>(
     inbox: &SyncSender<Input>,
     call: impl FnOnce(&mut Driver, Mono) -> T + Send + 'static,
@@ -66,17 +66,18 @@ pub struct Locks {
     pub(crate) inbox: SyncSender<Input>,
     pub(crate) cluster: Arc<dyn Cluster>,
     me: NodeId,
-    /// One at a time comes to a lockspace, or leaves one.
+    /// Serializes joining and leaving lockspaces.
     doors: Mutex<()>,
     pub(crate) hears: Places,
     watches: Places,
 }
 
-/// See [`Locks::rely`].
+/// A guard that delays the handover of lost locks until it is dropped. See [`Locks::rely`].
 #[derive(Debug)]
 pub struct Relies(#[allow(dead_code, reason = "that it is there is all")] Arc<AtomicBool>);
 
-/// Questions that may wait for their answer at the same time: the connections of a node are for others, too.
+/// Permits for callers that block concurrently. They are limited because the node's control connections also serve other
+/// requests.
 pub(crate) struct Places {
     taken: AtomicUsize,
     max: usize,
@@ -103,7 +104,7 @@ impl Drop for Place<'_> {
 }
 
 impl Locks {
-    /// Starts it, and listens at this node's addresses.
+    /// Starts the lock manager, and listens on this node's addresses.
     pub fn start(cluster: Arc<dyn Cluster>) -> Result<Locks, String> {
         let me = cluster.me()?;
         let (inbox, inputs) = sync_channel(INPUTS_MAX);
@@ -123,7 +124,7 @@ impl Locks {
         call(&self.inbox, what)
     }
 
-    /// Comes to a lockspace, and waits until it can be used.
+    /// Joins a lockspace, and waits until it is usable.
     pub fn join(&self, lockspace: &str) -> Result<(), Trouble> {
         self.join_with(lockspace, 0)
     }
@@ -132,7 +133,7 @@ impl Locks {
         if self.enter(lockspace, tail)? { Ok(()) } else { self.joined(lockspace) }
     }
 
-    /// Comes to a lockspace if need be. Whether it can be used already.
+    /// Starts joining a lockspace if necessary. Returns whether it is already usable.
     pub(crate) fn enter(&self, lockspace: &str, tail: u8) -> Result<bool, Trouble> {
         let _door = self.doors.lock().unwrap_or_else(PoisonError::into_inner);
         let name = lockspace.to_owned();
@@ -161,7 +162,7 @@ impl Locks {
         })
     }
 
-    /// Leaves a lockspace that no process of this node has locks in.
+    /// Leaves a lockspace in which no process of this node has locks.
     pub fn leave(&self, lockspace: &str) -> Result<(), Trouble> {
         let _door = self.doors.lock().unwrap_or_else(PoisonError::into_inner);
         let (name, (tell, told)) = (lockspace.to_owned(), sync_channel(1));
@@ -177,12 +178,12 @@ impl Locks {
             Ok(Arc::downgrade(&space.member))
         })?;
         let member = member.map_err(Trouble::Failed)?;
-        // Without an answer of the others it goes all the same: only value blocks are lost by that.
+        // Leave even if the others do not reply, which loses only value blocks.
         if told.recv_timeout(QUICK).is_err() {
             let name = lockspace.to_owned();
             self.ask(move |driver, _| driver.retire(&name))?;
         }
-        // It can come back once the group is left, and that is when nobody has its member any more.
+        // Wait until the last reference to the membership is dropped. Only then has the node left the group, and can it rejoin.
         let until = Instant::now() + QUICK;
         while member.strong_count() > 0 && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(10));
@@ -195,7 +196,8 @@ impl Locks {
         self.me
     }
 
-    /// Something of this daemon relies on locks: where they are lost, the other nodes do not get them before what is given here is dropped.
+    /// Declares that a part of this daemon relies on locks. If they are lost, other nodes do not get them until the returned
+    /// guard is dropped.
     pub fn rely(&self) -> Result<Relies, Trouble> {
         let relies = Arc::default();
         let relying = Arc::downgrade(&relies);
@@ -226,8 +228,8 @@ impl Locks {
         held(name, &done)
     }
 
-    /// Has a lock that a process of this node holds allow something else. Where others are in the way, it stays what it was. `name` is that of its
-    /// resource.
+    /// Converts a lock that a process of this node holds. If others block the conversion, the lock keeps its mode. `name` is the
+    /// resource's name.
     pub fn convert(
         &self,
         (lockspace, lock): (&str, u64),
@@ -245,7 +247,7 @@ impl Locks {
         held(name, &done).map(drop)
     }
 
-    /// Begins something that others may be waited for, and gives how it ended. After `patience` it is cancelled.
+    /// Starts a request that may wait for other holders, and returns its completion. Cancels it after `patience`.
     fn end_of(
         &self,
         (lockspace, name): (&str, &str),
@@ -264,18 +266,18 @@ impl Locks {
             Reply::Done(done) => return Ok(done),
             Reply::Waits(lock) => lock,
         };
-        // One that does not queue is answered as soon as its master has heard of it.
+        // A NOQUEUE request completes as soon as its master receives it.
         let left = until.saturating_duration_since(Instant::now());
         if let Ok(done) = told.recv_timeout(if patience.is_zero() { QUICK } else { left }) {
             return Ok(done);
         }
         let space = lockspace.to_owned();
-        // It may have been granted just now.
+        // The lock may have been granted just now, so wait for the actual result.
         self.ask(move |driver, now| driver.dlm.lockspace(&space).map(|space| space.cancel(now, lock)))?;
         told.recv_timeout(QUICK).map_err(|_| Trouble::Failed(format!("{name}: its master does not answer")))
     }
 
-    /// Gives a lock up.
+    /// Releases a lock.
     pub fn unlock(&self, gives: &GivesUp) -> Result<(), Trouble> {
         let (gives, (tell, told)) = (gives.clone(), sync_channel(1));
         let waits = self.ask(move |driver, now| {
@@ -295,14 +297,14 @@ impl Locks {
             Ok::<bool, Refusal>(waits)
         })??;
         if waits {
-            // It is given up by now, whenever its master hears of it.
+            // The lock is already released locally, however long the master takes to reply.
             let _ = told.recv_timeout(QUICK);
         }
         Ok(())
     }
 
-    /// Waits until this node loses a lockspace, and all of its locks there with it, or its quorum. Whether it did. Where many wait, the answer is
-    /// of this moment.
+    /// Waits until this node loses quorum, or loses the lockspace with all of its locks. Returns whether that happened. If many
+    /// callers are waiting, returns the current state immediately.
     pub fn wait_for_loss(&self, gives: &GivesUp, limit: Duration) -> Result<bool, Trouble> {
         let (name, lock, (tell, told)) = (gives.lockspace.clone(), gives.lock, sync_channel(1));
         let waits = Arc::new(());

@@ -1,4 +1,4 @@
-//! Processes that have locks: what they are, and when they end.
+//! Finds the names of lock-holding processes, and detects when they exit.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use crate::family::Family;
 
 const MOMENT: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 
-/// What a process of this machine is called; empty where it is gone. A command of `plinth` is called by its name, and `plinth lock` what it runs.
+/// The name of a process on this host, or empty if it has exited. For `plinth`, returns the subcommand, and for `plinth lock`,
+/// the program that it runs.
 pub(crate) fn command(pid: u32) -> String {
     let read = |file: &str| std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
     let (own, line) = (read("comm"), read("cmdline"));
@@ -27,7 +28,7 @@ pub(crate) fn command(pid: u32) -> String {
     String::from_utf8_lossy(name).trim_end().chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
-/// The end to read from of a pipe that a process has.
+/// Opens the read end of a pipe that a process has open.
 pub(crate) fn pipe(pid: u32, number: i32) -> Result<OwnedFd, String> {
     let at = format!("/proc/{pid}/fd/{number}");
     let pipe = open(&at, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())
@@ -42,8 +43,9 @@ fn wait(fd: impl AsFd, what: PollFlags) {
     while poll(&mut fds, None).is_err_and(|e| e == rustix::io::Errno::INTR) {}
 }
 
-/// Calls `ended` once nobody can write into any of these pipes, from a thread of its own. The first is that of `plinth lock`, which ends its
-/// command when the lock is lost. Once it is gone itself, that is done here, for all who have the second.
+/// Calls `ended` on a separate thread once neither pipe has a writer. The first pipe belongs to `plinth lock`, which terminates
+/// its command if the lock is lost. After `plinth lock` has exited, this thread does that instead, for all processes that have
+/// the second pipe.
 pub(crate) fn watch_pipes(
     [own, heirs]: [OwnedFd; 2],
     is_lost: Arc<AtomicBool>,
@@ -63,16 +65,16 @@ pub(crate) fn watch_pipes(
     std::thread::Builder::new().name("lock-holder".into()).spawn(body).map(drop)
 }
 
-/// Whether nobody can write into a pipe any more. Waits a moment for that.
+/// Whether a pipe has no writer left. Waits briefly for that.
 fn has_ended(pipe: &OwnedFd) -> bool {
     poll(&mut [PollFd::new(pipe, PollFlags::empty())], Some(&MOMENT)).is_ok_and(|ended| ended > 0)
 }
 
-/// Calls `ended` once a process has ended, from a thread of its own.
+/// Calls `ended` on a separate thread once a process has exited.
 pub(crate) fn watch(pid: u32, ended: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
     let open = move || pidfd_open(Pid::from_raw(i32::try_from(pid).ok()?)?, PidfdFlags::empty()).ok();
     let body = move || {
-        // One that cannot be opened is gone.
+        // A process that cannot be opened has already exited.
         if let Some(process) = open() {
             wait(&process, PollFlags::IN);
         }
@@ -94,7 +96,7 @@ mod tests {
         let _alone = crate::family::alone();
         let (piped, mut echo) = (std::process::Stdio::piped, [0]);
         let mut child = std::process::Command::new("cat").stdin(piped()).stdout(piped()).spawn().unwrap();
-        // It has its name once it runs, which is a moment after it was started.
+        // The child gets its name only when it executes its program, shortly after it is spawned.
         child.stdin.as_mut().unwrap().write_all(b"x").unwrap();
         child.stdout.as_mut().unwrap().read_exact(&mut echo).unwrap();
         let (tell, told) = channel();
@@ -104,7 +106,7 @@ mod tests {
         child.kill().unwrap();
         child.wait().unwrap();
         told.recv().unwrap();
-        // It is gone already.
+        // The process has already exited.
         let (tell, told) = channel();
         watch(child.id(), move || tell.send(()).unwrap()).unwrap();
         told.recv().unwrap();
@@ -123,7 +125,7 @@ mod tests {
         let mut heir = std::process::Command::new("sleep").arg("60").stdout(others.1).spawn().unwrap();
         drop(own);
         assert!(told.try_recv().is_err() && heir.try_wait().unwrap().is_none());
-        // Nobody else is there to end it.
+        // With `plinth lock` gone, the watcher must terminate the process.
         is_lost.store(true, Ordering::Release);
         assert!(!heir.wait().unwrap().success());
         told.recv().unwrap();

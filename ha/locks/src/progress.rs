@@ -37,7 +37,7 @@ impl Progress {
         now >= self.next_check || !self.disconnected.is_empty()
     }
 
-    /// These members of this node's lockspaces have no connection to it.
+    /// Records which members of this node's lockspaces have no connection to it.
     pub fn set_disconnected(&mut self, now: Mono, members: &BTreeSet<NodeId>) {
         self.next_check = now + CHECK_INTERVAL;
         self.disconnected.retain(|node, _| members.contains(node));

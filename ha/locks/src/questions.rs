@@ -1,4 +1,5 @@
-//! What lock managers ask each other for people: only a master knows all of a resource, and only a node what its processes are called.
+//! Diagnostic queries between lock managers. Only a master knows all locks of a resource, and only a process's own node knows its
+//! name.
 
 use base::{Mono, NodeId};
 use ha_dlm::{Holder, Obstacle};
@@ -8,23 +9,23 @@ use crate::api::{Explained, Lockspace, Party, Why};
 use crate::driver::Driver;
 use crate::processes;
 
-/// Processes that one question is about.
+/// The maximum number of processes in one query.
 const PROCESSES_MAX: usize = 1000;
-/// Holders of one resource that are named, and as many of its waiters: an answer is one message.
+/// The maximum number of holders, and of waiters, listed for one resource, so that a reply fits in one message.
 const PARTIES_MAX: usize = 200;
-/// Resources that a member explains, and the holders and waiters that it names of each.
+/// The maximum number of resources that a member explains, and of holders and waiters that it lists for each.
 const CONTENDED_MAX: usize = 20;
 const CONTENDERS_MAX: usize = 10;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Question {
-    /// Who has a resource, as the asked node knows.
+    /// The holders and waiters of a resource, as far as the queried node knows.
     Why { lockspace: String, name: String },
-    /// What processes are called.
+    /// The names of these processes.
     Commands(Vec<u32>),
-    /// What is waited for, of all that the asked node decides on.
+    /// The waits on all resources that the queried node masters.
     Explain { lockspace: String },
-    /// Which lockspaces the asked node is in.
+    /// The lockspaces that the queried node has joined.
     Spaces,
 }
 
@@ -37,7 +38,7 @@ pub(crate) enum Answer {
 }
 
 impl Driver {
-    /// Answers from what this node has at hand.
+    /// Answers a query from this node's local state.
     pub fn answer(&mut self, now: Mono, question: Question) -> Answer {
         match question {
             Question::Why { lockspace, name } => Answer::Why(self.why(now, &lockspace, &name)),
@@ -49,7 +50,7 @@ impl Driver {
         }
     }
 
-    /// Those of this node.
+    /// The status of this node's lockspaces.
     pub fn lockspaces(&mut self) -> Vec<Lockspace> {
         let all: Vec<(String, u32, ha_dlm::Change)> =
             self.dlm.list().into_iter().map(|(name, id, change)| (name.to_owned(), id, change)).collect();
@@ -75,7 +76,7 @@ impl Driver {
         all.into_iter().map(one).collect()
     }
 
-    /// What this node knows of a resource; none: it is not in the lockspace.
+    /// What this node knows about a resource, or `None` if it has not joined the lockspace.
     pub fn why(&mut self, now: Mono, lockspace: &str, name: &str) -> Option<Why> {
         Some(told(&self.dlm.lockspace(lockspace)?.why(now, name.as_bytes()), PARTIES_MAX))
     }
@@ -119,7 +120,7 @@ fn told(why: &ha_dlm::Why, most: usize) -> Why {
     }
 }
 
-/// Without the name of its process.
+/// Converts a holder for a report. The process name is left empty.
 pub(crate) fn party(holder: &Holder) -> Party {
     let &Holder { node: NodeId(node), pid, lock, mode, wanted, age, is_lost, is_orphan } = holder;
     let (command, seconds) = (String::new(), age.as_secs_f64());

@@ -1,4 +1,4 @@
-//! What the lock manager tells people.
+//! The lock manager's reports for administrators.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::links::{self, Kind};
 use crate::locks::{Locks, Trouble};
 use crate::questions::{Answer, Question, party};
 
-/// How long other nodes may take for an answer.
+/// The timeout for replies from other nodes.
 const ANSWER: Duration = Duration::from_secs(4);
 
 impl Locks {
@@ -22,7 +22,7 @@ impl Locks {
         self.ask(|driver, _| driver.lockspaces())
     }
 
-    /// The same, and then those that only others of these nodes are in. This node joins none of them.
+    /// This node's lockspaces, followed by those that only other `nodes` have joined. This node does not join them.
     fn lockspaces_of(&self, nodes: &[NodeId]) -> Result<Vec<Lockspace>, Trouble> {
         self.reach(nodes)?;
         let mut all = self.lockspaces()?;
@@ -35,7 +35,7 @@ impl Locks {
         Ok(all)
     }
 
-    /// Connects to those that this node has no lockspace in common with. Who has never had one does not listen.
+    /// Connects to the nodes that share no lockspace with this one. A node that has never had a lockspace does not listen.
     fn reach(&self, nodes: &[NodeId]) -> Result<(), Trouble> {
         let mut strangers = nodes.to_vec();
         let strangers = self.ask(move |driver, _| {
@@ -74,7 +74,7 @@ impl Locks {
         .ok_or(Trouble::Failed(missing))
     }
 
-    /// Who has a resource, and who waits for it: from its master, with the names of all processes.
+    /// The holders and waiters of a resource according to its master, with the names of all processes.
     pub fn why(&self, lockspace: &str, name: &str) -> Result<Why, Trouble> {
         let (space, resource) = (lockspace.to_owned(), name.to_owned());
         let missing = || Trouble::Failed(format!("this node is not in lockspace {lockspace}"));
@@ -82,7 +82,7 @@ impl Locks {
         self.complete((self.me().0, found), lockspace, name)
     }
 
-    /// The same where only others of these nodes may be in the lockspace.
+    /// Like `why`, for a lockspace that possibly only other `nodes` have joined.
     pub fn why_among(&self, nodes: &[NodeId], lockspace: &str, name: &str) -> Result<Why, Trouble> {
         let is_it = |space: &Lockspace| space.name == lockspace;
         if self.lockspaces()?.iter().any(is_it) {
@@ -99,7 +99,7 @@ impl Locks {
         Err(Trouble::Failed(format!("no node that answers is in lockspace {lockspace}")))
     }
 
-    /// Adds what only its master knows, and each node of its processes, to what a node has said of a resource.
+    /// Completes one node's report on a resource with what only the master knows, and with the process names from each node.
     fn complete(&self, (by, mut found): (u32, Why), lockspace: &str, name: &str) -> Result<Why, Trouble> {
         if found.master != by {
             let question = Question::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
@@ -112,7 +112,7 @@ impl Locks {
         Ok(found)
     }
 
-    /// What is waited for in each lockspace of this node and of these others, as all of its members say.
+    /// The waits in each lockspace of this node and of `nodes`, as reported by all of its members.
     pub fn explain(&self, nodes: &[NodeId]) -> Result<Vec<Explained>, Trouble> {
         let spaces = self.lockspaces_of(nodes)?;
         let question =
@@ -150,12 +150,12 @@ impl Locks {
         Ok(all)
     }
 
-    /// What it did last, oldest first.
+    /// The lock manager's recent events, oldest first.
     pub fn diary(&self) -> Result<Vec<Line>, Trouble> {
         self.ask(|driver, _| driver.diary.lines())
     }
 
-    /// Asks each node what its processes are called.
+    /// Asks each node for the names of its processes.
     fn name_processes(&self, mut parties: Vec<&mut Party>) -> Result<(), Trouble> {
         parties.retain(|party| !party.is_lost);
         parties.sort_by_key(|party| party.node);
@@ -172,7 +172,7 @@ impl Locks {
         Ok(())
     }
 
-    /// Asks nodes, this one too, all at a time. None where one does not answer.
+    /// Queries nodes concurrently, which may include this one. A node that does not reply yields `None`.
     fn questions(&self, all: Vec<(u32, Question)>) -> Result<Vec<Option<Answer>>, Trouble> {
         let asked: Vec<(u64, Receiver<Vec<u8>>)> = self.ask(move |driver, now| {
             let one = |(node, question): (u32, Question)| {

@@ -1,7 +1,7 @@
-//! Locks for a part of the daemon that has many, and does not wait for any: a file system.
+//! An asynchronous interface for a part of the daemon that has many locks and must not block, such as a file system.
 //!
-//! What it asks for goes to the lock manager's thread in batches, and to other nodes in as few frames as there are masters. What becomes of it
-//! comes back in batches, too: a callback on that thread hears of each end (cast) and of each lock that is in somebody's way (bast).
+//! Requests go to the lock manager's thread in batches, and to other nodes in one frame per master. Results also come back in
+//! batches: a callback on that thread receives each completion (cast) and each blocking notification (bast).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicBool;
@@ -18,57 +18,62 @@ use crate::cluster::Member;
 use crate::driver::{Driver, Input};
 use crate::locks::{Locks, QUICK, Trouble, call};
 
-/// Bits of a token that are its caller's. Those above name the session; the driver's own tokens have none there.
+/// The number of token bits that belong to the caller. The higher bits identify the session, and are 0 in the driver's own
+/// tokens.
 const TOKEN_BITS: u32 = 48;
 /// The greatest token.
 pub const TOKEN_MAX: u64 = (1 << TOKEN_BITS) - 1;
-/// What a session's words begin with, and none of the lock manager's own.
+/// The first byte of a session's group messages. The lock manager's own messages never start with it.
 const SAID: u8 = 0xff;
-/// Sessions of one node.
+/// The maximum number of sessions per node.
 const SESSIONS_MAX: usize = 1024;
-/// The daemon does many things at a time: that it waits for one lock while it has another one is no deadlock.
+/// Exempts session locks from deadlock detection. The daemon does many things concurrently, so waiting for one lock while holding
+/// another is not a deadlock.
 const BUSY: Flags = Flags::NODLCKWT.with(Flags::NODLCKBLK);
 
-/// What a session wants. The token comes back with what becomes of it; it is [`TOKEN_MAX`] at most.
+/// A session's request. The token is returned with the result, and must not exceed [`TOKEN_MAX`].
 #[derive(Clone, Copy, Debug)]
 #[allow(missing_docs, reason = "the fields are those of `ha_dlm::Lockspace`")]
 pub enum Ask {
-    /// A new lock.
+    /// Requests a new lock.
     Lock { name: Name, mode: Mode, flags: Flags, token: u64 },
-    /// Another mode.
+    /// Converts a lock to another mode.
     Convert { lock: LockId, mode: Mode, flags: Flags, token: u64, value: Option<[u8; VALUE_BYTES]> },
-    /// It is given up.
+    /// Releases a lock.
     Unlock { lock: LockId, flags: Flags, token: u64, value: Option<[u8; VALUE_BYTES]> },
-    /// What it waits for is not wanted any more. That ends as cancelled, or as it would have; nothing else follows.
+    /// Cancels a lock's pending request, which completes as cancelled or with its normal result. The cancellation has no event of
+    /// its own.
     Cancel { lock: LockId },
 }
 
-/// What a session hears. Each [`Ask`] with a token ends once, as [`Heard::Done`] or [`Heard::Refused`].
+/// An event for a session. Each [`Ask`] with a token completes exactly once, as [`Heard::Done`] or [`Heard::Refused`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are those of `ha_dlm::Event`")]
 pub enum Heard {
-    /// A new lock has to wait. By this it can be cancelled.
+    /// A new lock must wait. Its ID can be used to cancel the request.
     Waits { lock: LockId, token: u64 },
-    /// Something ended.
+    /// A request has completed.
     Done(Completion),
-    /// It was not even begun.
+    /// A request was not accepted.
     Refused { token: u64, why: Refusal },
-    /// Somebody wants `mode`, and this lock is in the way.
+    /// This lock blocks another request for `mode`.
     Blocks { lock: LockId, token: u64, mode: Mode },
-    /// These nodes are lost and not fenced yet; heard at first where there are any, and before any answer that depends on it.
+    /// These nodes have failed and are not fenced yet. This is a session's first event if there are any, and precedes any reply
+    /// that depends on their failure.
     Feared(Vec<NodeId>),
-    /// A node has left or is fenced; heard before any grant of what it had.
+    /// A node has left or was fenced. Delivered before any of its locks is granted.
     Harmless(NodeId),
-    /// What a session of that node has said; heard before any grant of what that gave up after it had heard it itself.
+    /// A broadcast from a session of that node. Delivered before any grant of a lock that the sender released after it received
+    /// the broadcast itself.
     Said(NodeId, Vec<u8>),
-    /// All of its locks are gone, and it gets no more. Other nodes have them once the session is dropped.
+    /// The session has lost all of its locks, and gets no more. Other nodes can get them once the session is dropped.
     Lost,
 }
 
-/// Hears what happened, and says what is to be asked for because of it.
+/// Receives a batch of events, and appends any requests that follow from them.
 type Callback = Box<dyn FnMut(&[Heard], &mut Vec<Ask>) + Send>;
 
-/// Locks in one lockspace. They are given up when it is dropped, but for PERSISTENT ones, which become orphans.
+/// A set of locks in one lockspace. Dropping the session releases them, except for PERSISTENT locks, which become orphans.
 #[derive(Debug)]
 pub struct Session {
     inbox: SyncSender<Input>,
@@ -77,16 +82,16 @@ pub struct Session {
     _relies: Arc<AtomicBool>,
 }
 
-/// A session as the driver has it.
+/// The driver's state for a session.
 struct Open {
     lockspace: String,
     is_lost: bool,
     relies: Weak<AtomicBool>,
     callback: Callback,
     heard: Vec<Heard>,
-    /// What the callback has asked for.
+    /// The requests that the callback has made.
     next: Vec<Ask>,
-    /// Who waits for the end of a try, by its token.
+    /// The callers that wait for the result of `try_lock`, by token.
     tries: HashMap<u64, SyncSender<Result<Completion, Refusal>>>,
 }
 
@@ -108,7 +113,7 @@ impl Open {
 }
 
 impl Sessions {
-    /// Gives back what is for no session.
+    /// Routes an event to its session. Returns the event if it belongs to no session.
     pub fn take(&mut self, event: Event) -> Option<Event> {
         let token = match &event {
             Event::Done(Completion { token, .. }) | Event::Blocks { token, .. } if *token > TOKEN_MAX => {
@@ -125,7 +130,7 @@ impl Sessions {
         None
     }
 
-    /// Callbacks hear what happened since they did last.
+    /// Passes the accumulated events to each session's callback.
     pub fn call_back(&mut self) {
         for open in self.all.values_mut().filter(|open| !open.heard.is_empty()) {
             (open.callback)(&open.heard, &mut open.next);
@@ -133,12 +138,12 @@ impl Sessions {
         }
     }
 
-    /// Whether a callback has asked for something.
+    /// Whether any callback has made a request.
     pub fn have_asked(&self) -> bool {
         self.all.values().any(|open| !open.next.is_empty())
     }
 
-    /// A lockspace is over for this node. Gives what is there as long as its sessions are.
+    /// Tells the sessions of a lockspace that it is lost. Returns references that stay alive for as long as those sessions exist.
     pub fn lose(&mut self, lockspace: &str) -> Vec<Weak<AtomicBool>> {
         let its = self.all.values_mut().filter(|open| open.lockspace == lockspace);
         its.map(|open| {
@@ -154,7 +159,7 @@ impl Sessions {
         if self.all.len() >= SESSIONS_MAX {
             return Err(Trouble::Failed(format!("this node has {SESSIONS_MAX} sessions of locks already")));
         }
-        // Not the number of one that has just ended: answers may be on their way to it.
+        // Avoid reusing the number of a session that has just ended, because replies to it may still be in flight.
         loop {
             self.last = self.last.wrapping_add(1);
             if self.last != 0 && !self.all.contains_key(&self.last) {
@@ -173,7 +178,7 @@ impl Ask {
         }
     }
 
-    /// None: nothing follows from it by itself.
+    /// Submits the request. Returns `None` if it has no reply of its own.
     fn begin(
         &self,
         space: &mut Lockspace,
@@ -195,7 +200,7 @@ impl Ask {
                 space.unlock(now, lock, flags, token, value.as_ref())
             }
             Ask::Cancel { lock } => {
-                // What has ended meanwhile has nothing to cancel.
+                // A request that has already completed has nothing to cancel.
                 let _ = space.cancel(now, lock);
                 return None;
             }
@@ -208,7 +213,7 @@ fn feared(lives: &[Life]) -> Heard {
 }
 
 impl Driver {
-    /// Sessions hear what the group says, before anything follows from it.
+    /// Passes a group event to the sessions, before any of its consequences.
     pub fn tell_sessions(&mut self, lockspace: &str, news: &News) {
         let Some(space) = self.spaces.get_mut(lockspace) else { return };
         let heard = match news {
@@ -246,7 +251,7 @@ impl Driver {
     }
 
     fn begin_all(&mut self, now: Mono, number: u16, asks: &[Ask]) {
-        // What happened before is heard before.
+        // Deliver earlier events first.
         self.take_events();
         let Some(open) = self.sessions.all.get_mut(&number) else { return };
         let Some(space) = self.dlm.lockspace(&open.lockspace).filter(|_| !open.is_lost) else {
@@ -261,7 +266,7 @@ impl Driver {
         };
         for ask in asks {
             let reply = ask.begin(space, now, (pid, number));
-            // What a lock waited for ends before its unlock does; that it is in the way, it hears after its grant.
+            // Keep the order: a cancelled request completes before its unlock, and a blocking notification follows the grant.
             if matches!(ask, Ask::Unlock { .. }) {
                 take_events(space, &mut self.sessions);
             }
@@ -283,7 +288,7 @@ impl Driver {
         others.into_iter().for_each(|event| self.event(&name, event));
     }
 
-    /// Begins what callbacks have asked for.
+    /// Submits the requests that callbacks have made.
     pub fn follow_callbacks(&mut self, now: Mono) {
         let asked = self.sessions.all.iter_mut().filter(|(_, open)| !open.next.is_empty());
         let asked: Vec<_> = asked.map(|(number, open)| (*number, std::mem::take(&mut open.next))).collect();
@@ -299,10 +304,10 @@ impl Driver {
 }
 
 impl Locks {
-    /// Comes to a lockspace, and waits until it can be used. For `tail` see [`ha_dlm::Config::tail`].
+    /// Opens a session. Joins the lockspace, and waits until it is usable. For `tail`, see [`ha_dlm::Config::tail`].
     ///
-    /// `callback` runs on the lock manager's thread, so it waits for nothing, and does not use the session: what it wants, such as a weaker mode
-    /// for a lock that is in the way, it adds to its second argument.
+    /// `callback` runs on the lock manager's thread, so it must not block or use the session. To make a request, such as a
+    /// down-conversion of a blocking lock, it appends to its second argument.
     pub fn open(
         &self,
         lockspace: &str,
@@ -332,22 +337,24 @@ impl Locks {
 }
 
 impl Session {
-    /// Asks for all of that, in order, and waits for none of it.
+    /// Submits the requests in order, without waiting for any of them.
     pub fn submit(&self, asks: Vec<Ask>) -> Result<(), Trouble> {
         let number = self.number;
         let begin = Input::Call(Box::new(move |driver, now| driver.begin_all(now, number, &asks)));
         self.inbox.send(begin).map_err(|_| Trouble::silent())
     }
 
-    /// Says something to the sessions of all members, this one included, in one order. Who says more waits until it has heard the last.
+    /// Broadcasts a message to the sessions of all members, including this one, in one total order. A caller with more to send
+    /// should wait until it has received its last message.
     pub fn say(&self, bytes: Vec<u8>) -> Result<(), Trouble> {
         let number = self.number;
         let say = Input::Call(Box::new(move |driver, _| driver.say_for(number, &bytes)));
         self.inbox.send(say).map_err(|_| Trouble::silent())
     }
 
-    /// A lock that is to be had at once; none: others are in the way. It waits for its master's answer, and for no holder. Where that does not
-    /// come in time, this fails, and the callback hears the end. Nothing else that is under way may have that token.
+    /// Takes a lock if it is available immediately, and returns `None` if others block it. Waits for the master's reply, but not
+    /// for any holder. If the reply times out, this fails and the callback receives the completion. No other request in flight
+    /// may use the same token.
     pub fn try_lock(
         &self,
         name: Name,
@@ -375,7 +382,7 @@ impl Session {
         }
     }
 
-    /// Until when nobody else has what excludes its locks. Whoever is about to rely on one looks at this first.
+    /// The time until which no other node can hold a lock that conflicts with this session's. Check it before relying on a lock.
     pub fn acts_until(&self) -> Mono {
         self.member.upgrade().map_or(Mono::ZERO, |member| member.acts_until())
     }
@@ -384,7 +391,7 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         let number = self.number;
-        // Without that thread there are no locks.
+        // If the thread has gone, there are no locks to release.
         let _ = self.inbox.send(Input::Call(Box::new(move |driver, now| driver.close(now, number))));
     }
 }

@@ -1,4 +1,4 @@
-//! The lockspaces of this node, each with its group and the threads that hear and speak to it.
+//! This node's lockspaces, each with its group and the threads that receive from and send to that group.
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Weak};
@@ -10,15 +10,15 @@ use ha_node::group::News;
 use crate::cluster::Member;
 use crate::driver::{Driver, Input};
 
-/// Words to a group that wait.
+/// The maximum number of queued messages to a group.
 const WORDS_MAX: usize = 4096;
-/// How often it is looked whether this node has left a group.
+/// How often to check whether this node has left a group.
 const GROUP_LOOK: Duration = Duration::from_millis(100);
-/// Members agree faster than this on who is there, also where a disk is slow.
+/// Members agree on a new view faster than this, even with a slow disk.
 const SUSPENDED_MAX: Duration = Duration::from_secs(3);
-/// How long processes have to end what they did with locks that this node has lost, where nothing else says when they have.
+/// How long processes get to stop using lost locks, if nothing else shows when they have.
 const GRACE: Duration = Duration::from_secs(2);
-/// For ten seconds.
+/// The number of checks, about ten seconds' worth, after which lingering users are logged.
 const LOOKS_UNTIL_TOLD: u32 = 100;
 
 /// A lockspace of this node.
@@ -28,15 +28,15 @@ pub(crate) struct Space {
     pub is_joined: bool,
     /// The group has been activated on this node. That is a separate event after the join, and requests are refused until then.
     was_active: bool,
-    /// Who may still hold something, and is to be fenced.
+    /// The failed incarnations that await fencing and may still hold locks.
     pub feared: Vec<base::Life>,
-    /// Since when its side of the cluster may not act.
+    /// Since when this node has been suspended.
     suspended: Option<Mono>,
-    /// Since when a change of members is not over.
+    /// When the membership change that is still being recovered began.
     recovers: Option<Mono>,
-    /// That is no loss of quorum yet.
+    /// The node is not suspended, or not for long enough to count as a loss of quorum.
     pub is_quorate: bool,
-    /// Who waits until it can be used, or is left.
+    /// The callers that wait until the lockspace is usable, and those that wait until it is left.
     pub joins: Vec<SyncSender<()>>,
     pub leaves: Vec<SyncSender<()>>,
 }
@@ -55,7 +55,7 @@ impl Space {
     }
 }
 
-/// Who wants to know when a lockspace is lost, for as long as it does.
+/// A caller that waits for the loss of a lockspace. It expires when the caller stops waiting.
 pub(crate) struct Watcher {
     pub lockspace: String,
     pub tell: SyncSender<()>,
@@ -63,7 +63,7 @@ pub(crate) struct Watcher {
 }
 
 impl Driver {
-    /// Since when this node may not act; none: it may.
+    /// Records since when this node has been suspended, or with `None` that it is active.
     pub fn act(&mut self, name: &str, suspended: Option<Mono>) {
         if let Some(space) = self.spaces.get_mut(name) {
             (space.suspended, space.is_quorate) = (suspended, suspended.is_none() || space.is_quorate);
@@ -72,7 +72,7 @@ impl Driver {
         }
     }
 
-    /// A lockspace has other members, or one that was lost is harmless.
+    /// Logs a membership change or the fencing of a failed member.
     pub fn note_news(&mut self, now: Mono, name: &str, news: &News) {
         let list = |nodes: &mut dyn Iterator<Item = NodeId>| {
             nodes.map(|node| format!(" {node}")).collect::<String>()
@@ -110,8 +110,8 @@ impl Driver {
         }
     }
 
-    /// Each change of members suspends all for a moment. What lasts is a loss of quorum, and nobody knows for how long the others wait then:
-    /// processes end what they do with their locks.
+    /// Detects a loss of quorum. Every membership change suspends all members briefly, but a longer suspension means that quorum
+    /// is lost. It is unknown how long the other nodes will wait, so processes must stop using their locks.
     pub fn look_at_quorum(&mut self, now: Mono) {
         let is_over = |space: &Space| {
             space.is_quorate && space.suspended.is_some_and(|since| now.since(since) >= SUSPENDED_MAX)
@@ -130,10 +130,11 @@ impl Driver {
         }
     }
 
-    /// All locks of this node are gone. The others hear that once nobody here uses them any more.
+    /// Handles the loss of all of this node's locks in a lockspace. The other nodes are told once nothing here uses them any
+    /// more.
     pub fn lose(&mut self, name: &str) {
         self.alarm(name);
-        // What was to be sent is of a stay that is over.
+        // The unsent frames belong to a membership that has ended.
         for peer in std::mem::take(&mut self.unsent).into_keys() {
             self.dlm.handle_end(reactor::clock::now(), peer);
         }
@@ -167,21 +168,21 @@ impl Driver {
     fn alarm(&mut self, name: &str) {
         self.end_users(name);
         for watcher in self.watchers.extract_if(.., |watcher| watcher.lockspace == name) {
-            // Who waits no more has no use for it.
+            // The watcher may have stopped waiting.
             let _ = watcher.tell.try_send(());
         }
     }
 
-    /// This node is not in a lockspace any more.
+    /// Removes a lockspace that this node is no longer a member of.
     pub fn part(&mut self, name: &str) {
-        // It may not have heard yet that it has lost all there.
+        // The state machine may not have reported the loss of its locks yet.
         if self.spaces.get(name).is_some_and(|space| space.is_joined) {
             self.lose(name);
         }
         self.retire(name);
     }
 
-    /// The same where it has no locks there.
+    /// Like `part`, if this node has no locks in the lockspace.
     pub fn retire(&mut self, name: &str) {
         self.alarm(name);
         self.drop_claims(name);
@@ -193,7 +194,7 @@ impl Driver {
         }
     }
 
-    /// It is one, as soon as its group says so.
+    /// Adds a lockspace. This node is a member as soon as the group confirms it.
     pub fn come(&mut self, name: &str, tail: u8, member: &Arc<dyn Member>) -> Result<(), String> {
         self.dlm.join(name, tail).map_err(|e| e.to_string())?;
         let (words, said) = sync_channel::<Vec<u8>>(WORDS_MAX);
@@ -213,7 +214,7 @@ impl Driver {
         let (of, inbox, group) = (Arc::downgrade(member), self.inbox.clone(), name.to_owned());
         thread(Box::new(move || {
             loop {
-                // The node leaves the group with the last one who has the member.
+                // Hold only a weak reference, because the node leaves the group when the last strong one is dropped.
                 let Some(member) = of.upgrade() else { return };
                 let Some(news) = member.next(GROUP_LOOK) else { continue };
                 let is_last = matches!(news, News::Ended { .. });
@@ -247,7 +248,7 @@ impl Driver {
 
 pub(crate) fn tell_all(waiting: &mut Vec<SyncSender<()>>) {
     for waits in waiting.drain(..) {
-        // Who waits no more has no use for it.
+        // The caller may have stopped waiting.
         let _ = waits.try_send(());
     }
 }

@@ -1,4 +1,5 @@
-//! How a command waits for a lock: it comes back for the answer, so that it keeps no connection of the daemon. Its place in the line stays.
+//! The client side of a command's wait for a lock. It polls, so that it occupies no connection to the daemon, and keeps its place
+//! in the queue.
 
 use std::io::{PipeReader, PipeWriter, pipe};
 use std::os::fd::AsRawFd;
@@ -9,36 +10,36 @@ use control::{CallError, Client};
 
 use crate::api::{ASK, Asked, Asks, HEAR, Held, PAUSE_MS, SUSPENDED, Ticket, WATCH_MS};
 
-/// An answer that is longer away than this comes never.
+/// The timeout for a reply from the daemon.
 const ANSWER: Duration = Duration::from_millis(WATCH_MS + 30_000);
-/// Between two questions where the lockspace cannot be used yet.
+/// The delay between two requests while the lockspace is not usable.
 const AGAIN: Duration = Duration::from_millis(50);
 
-/// See the module.
+/// One command's pending lock request.
 #[derive(Debug, Default)]
 pub struct Waiter {
     ticket: Option<u64>,
 }
 
-/// What became of a lock so far.
+/// The state of a lock request after one poll.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Round {
-    /// It is there.
+    /// The lock was granted.
     Held(Held),
-    /// Others have it.
+    /// Others hold the lock.
     Waits,
-    /// This node comes to the lockspace, and why that takes time.
+    /// This node is still joining the lockspace, for this reason.
     Joins(String),
-    /// Nothing is granted at present, and why.
+    /// Nothing is being granted at present, for this reason.
     Suspended(String),
 }
 
 impl Waiter {
-    /// Asks the daemon of `root`, and lets a moment pass where that is worth nothing yet. `asks` says each time how long others are waited for
-    /// from now on.
+    /// Sends or polls the request to the daemon of `root`, and pauses briefly if there is no result yet. On each call, `asks`
+    /// gives the remaining time to wait for other holders.
     ///
     /// # Errors
-    /// It is not to be had, or nobody answers.
+    /// If the lock cannot be granted, or the daemon does not reply.
     pub fn ask(&mut self, root: &Root, asks: &Asks) -> Result<Round, CallError> {
         let asked = Instant::now();
         let mut client = Client::connect(root)?;
@@ -53,7 +54,7 @@ impl Waiter {
             Ok(Asked::Held(held)) => return Ok(Round::Held(held)),
             Ok(Asked::Waits(ticket)) => {
                 self.ticket = Some(ticket);
-                // It has waited at the other end, unless many do.
+                // Pause unless the daemon has already blocked, which it does not do if many callers are waiting.
                 std::thread::sleep(Duration::from_millis(PAUSE_MS).saturating_sub(asked.elapsed()));
                 return Ok(Round::Waits);
             }
@@ -69,20 +70,20 @@ impl Waiter {
     }
 }
 
-/// Says that a process is there, for a lock that is to end with it: see [`Asks::pipes`].
+/// Pipes that show that a process is alive, for a lock that must end with it. See [`Asks::pipes`].
 #[derive(Debug)]
 pub struct Sign([(PipeReader, PipeWriter); 2]);
 
 impl Sign {
-    /// One for this process alone.
+    /// Creates pipes that only this process holds.
     ///
     /// # Errors
-    /// It has too many files open.
+    /// If the process has too many open files.
     pub fn new() -> std::io::Result<Sign> {
         Ok(Sign([pipe()?, pipe()?]))
     }
 
-    /// For [`Asks`].
+    /// The descriptors to pass in [`Asks`].
     pub fn pipes(&self) -> [i32; 2] {
         [self.0[0].0.as_raw_fd(), self.0[1].0.as_raw_fd()]
     }

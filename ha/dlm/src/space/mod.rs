@@ -1,4 +1,4 @@
-//! One lockspace on one node. See the text of the crate.
+//! One lockspace on one node. The crate documentation describes the protocol.
 
 mod deadlock;
 mod holder;
@@ -25,43 +25,44 @@ use deadlock::Search;
 use news::Comes;
 use recovery::Gather;
 
-/// Locks of this node.
+/// The maximum number of this node's locks in a lockspace.
 pub const OWN_LOCKS_MAX: usize = 4 << 20;
-/// Locks of all nodes that one master takes new ones up to. What others hold already it takes in any case: a new master has to know of it.
+/// The total number of locks up to which a master accepts new ones. Locks that others already hold are always accepted, because a
+/// new master must know about them.
 pub const LOCKS_MAX: usize = 16 << 20;
-/// For how long a resource is kept that nobody has a lock of, with its value block.
+/// How long a resource without locks is retained, with its value block.
 const IDLE: Duration = Duration::from_secs(10);
-/// How often a lockspace looks after itself.
+/// The interval of a lockspace's periodic maintenance.
 const TICK: Duration = Duration::from_secs(1);
 
-/// What a lockspace is like on this node.
+/// The configuration of a lockspace on this node.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
     /// This node.
     pub me: NodeId,
-    /// The lockspace, as its frames name it: [`crate::lockspace_id`].
+    /// The ID that identifies the lockspace in frames: [`crate::lockspace_id`].
     pub id: u32,
-    /// So many bytes at the end of a name do not tell families apart. Who gives neighbours such names has them mastered together, so that
-    /// the first lock on a new one waits for nobody. Who begins a lockspace says it for all members.
+    /// The number of bytes at the end of a name that are ignored when its shard is chosen. Neighbouring names then share a
+    /// master, so the first lock on a new one need not wait. The node that creates the lockspace sets this value for all members.
     pub tail: u8,
 }
 
-/// Resources that have the same master.
+/// A shard: a set of resources that have the same master.
 #[derive(Clone, Copy, Debug)]
 struct Family {
     master: NodeId,
-    /// From which epoch on that one is it. What was written before is about another one, and has no effect.
+    /// The epoch in which that node became master. Earlier messages were meant for another master, and have no effect.
     since: u64,
-    /// How many rebuilds it takes part in: nothing is granted until they are over.
+    /// The number of rebuilds that include this shard. Nothing is granted until all have finished.
     rebuilds: u16,
-    /// Its last master was another one,
+    /// The shard has moved here from another master, and its rebuild has not finished.
     moved: bool,
-    /// and somebody was lost before it told this one what it could write.
+    /// A holder was fenced before it reported to this master, so the values that it could write are unknown.
     is_short: bool,
-    /// The last master is lost, with what it knew of resources that nobody had a lock of. They are kept for a while, so for that long a new name may
-    /// be an old one.
+    /// The previous master has failed, and the values of its idle resources are lost. For as long as it would have retained them,
+    /// a resource that looks new may be an old one.
     is_doubtful: bool,
-    /// Who uses it most, by how much more than all others, and how often it was used.
+    /// The shard's most frequent user, that user's lead over all others, and the total number of uses.
     favourite: u8,
     votes: u32,
     uses: u32,
@@ -69,14 +70,14 @@ struct Family {
 
 #[derive(Debug)]
 enum Standing {
-    /// No member.
+    /// This node is not a member.
     Out,
-    /// It has to hear first who is master of what.
+    /// This node has joined the group, and is waiting to learn the master of each shard.
     Comes(Comes),
     In,
 }
 
-/// See the text of the crate.
+/// The state machine of one lockspace on one node. It acts as the holder of this node's locks, and as the master of some shards.
 #[derive(Debug)]
 pub struct Lockspace {
     me: NodeId,
@@ -84,22 +85,22 @@ pub struct Lockspace {
     tail: u8,
     core: Core,
     standing: Standing,
-    /// Counts the news that all members hear, alike on all.
+    /// Counts the group events, identically on all members.
     epoch: u64,
-    /// How far it had come when this node was in the lockspace last.
+    /// The epoch that this node had reached when it last left the lockspace.
     last: u64,
     members: Members,
-    /// Lost nodes that are not harmless, in this group or not, as all members know them.
+    /// The failed nodes that are not fenced yet, whether or not they were in this group. All members have the same list.
     feared: Vec<Life>,
-    /// Until when families are doubtful.
+    /// When the `is_doubtful` marks of the shards expire.
     doubtful_until: Mono,
     families: Vec<Family>,
     gathers: Vec<Gather>,
     is_active: bool,
     acts_until: Mono,
-    /// Somebody came, and may get some of the families that nobody uses.
+    /// A member has joined, and may be given some of the unused shards.
     spreads: bool,
-    /// Some family was used so often that it is to be looked by whom.
+    /// A shard has been used often enough to check who its main user is.
     has_votes: bool,
     retires: bool,
     looked: Mono,
@@ -111,7 +112,7 @@ pub struct Lockspace {
 }
 
 impl Lockspace {
-    /// One that its group has not heard of yet.
+    /// Creates a lockspace that has not joined its group yet.
     pub fn new(config: Config) -> Lockspace {
         let Config { me, id, tail } = config;
         let family = Family {
@@ -157,7 +158,7 @@ impl Lockspace {
         self.me
     }
 
-    /// Until when it may act, as `ha_node::Node::acts_until` says. Nothing is granted later than that.
+    /// Sets the end of this node's lease, from `ha_node::Node::acts_until`. Nothing is granted after that time.
     pub fn handle_lease(&mut self, now: Mono, until: Mono) {
         let acted = self.acts(now);
         self.acts_until = until;
@@ -175,7 +176,7 @@ impl Lockspace {
         if matches!(self.standing, Standing::In) { self.looked + TICK } else { Mono::NEVER }
     }
 
-    /// Forgets what nobody uses, and gives families to those who use them.
+    /// Drops expired idle resources, and moves shards to the nodes that use them.
     pub fn tick(&mut self, now: Mono) {
         if now < self.next_deadline() {
             return;
@@ -196,7 +197,8 @@ impl Lockspace {
         self.look_for_long_waits(now);
     }
 
-    /// What a member sent, in order. An error: the connection to it has to end, and [`Lockspace::handle_end`] be called.
+    /// Handles the next frame from a member. After an error, the caller must close the connection and call
+    /// [`Lockspace::handle_end`].
     pub fn handle_frame(&mut self, now: Mono, from: NodeId, frame: &[u8]) -> Result<(), BadFrame> {
         let epoch = wire::epoch(frame)?;
         if matches!(self.standing, Standing::Out) {
@@ -212,7 +214,8 @@ impl Lockspace {
         self.read(now, from, epoch, frame)
     }
 
-    /// Whether more may come from a node. Until then its connection is not read: it is ahead of this one.
+    /// Whether more frames from a node can be accepted. While the node is in a later epoch than this one, its connection is not
+    /// read.
     pub fn takes_frames(&self, from: NodeId) -> bool {
         !self.members.links.get(&from).is_some_and(crate::members::Link::is_ahead)
     }
@@ -225,7 +228,7 @@ impl Lockspace {
         Ok(())
     }
 
-    /// What came too early, and can be understood now.
+    /// Processes the buffered frames whose epoch this node has now reached.
     fn read_ahead(&mut self, now: Mono) {
         let nodes: Vec<NodeId> = self.members.links.keys().copied().collect();
         for node in nodes {
@@ -238,8 +241,8 @@ impl Lockspace {
         }
     }
 
-    /// The connection to a node ended, and what was on its way may be lost. Has to be called before anything of the next one comes or
-    /// goes.
+    /// Handles the end of the connection to a node, which may have lost frames in flight. Call it before anything is sent or
+    /// received on the next connection.
     pub fn handle_end(&mut self, _now: Mono, peer: NodeId) {
         let link = self.members.link(peer);
         let (since, was_broken) = (link.since, link.is_broken);
@@ -249,17 +252,17 @@ impl Lockspace {
         }
     }
 
-    /// What is to be sent to a member, in order.
+    /// The next frame to send, with its recipient.
     pub fn poll_frame(&mut self) -> Option<(NodeId, Vec<u8>)> {
         self.members.links.iter_mut().find_map(|(node, link)| Some((*node, link.take()?)))
     }
 
-    /// What is to be said to the group, in order.
+    /// The next message to broadcast to the group.
     pub fn poll_word(&mut self) -> Option<Vec<u8>> {
         self.words.pop_front()
     }
 
-    /// What users are to hear, in order.
+    /// The next event for users.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
@@ -272,7 +275,7 @@ impl Lockspace {
         self.members.link(to).send((self.id, self.epoch), message);
     }
 
-    /// What may be done for a family that this node is master of.
+    /// The grant state of a shard that this node masters.
     fn door(&self, now: Mono, family: u16) -> Door {
         if self.families[usize::from(family)].rebuilds == 0 {
             return if self.acts(now) { Door::Open } else { Door::Shut };
@@ -280,19 +283,19 @@ impl Lockspace {
         let present = self.members.bits(|m| !m.is_lost);
         let its = self.gathers.iter().filter(|g| g.families.binary_search(&family).is_ok());
         match its.fold(0, |all, g| all | g.awaits) {
-            // With nobody left to wait for, it ends as soon as this node may act.
+            // If no member is awaited, the rebuild ends as soon as this node has a valid lease.
             awaits if awaits == 0 || awaits & present != 0 => Door::Rebuilt,
             _ => Door::Fenced,
         }
     }
 
-    /// Has the core work on a family that this node is master of.
+    /// Prepares the core to process a shard that this node masters.
     fn face(&mut self, now: Mono, family: u16) {
         self.core.door = self.door(now, family);
         self.core.is_doubtful = self.families[usize::from(family)].is_doubtful;
     }
 
-    /// Grants what could not be granted for a while.
+    /// Grants the requests that were deferred while grants were not allowed.
     fn go_on(&mut self, now: Mono) {
         self.finish(now);
         if !self.acts(now) || self.core.stalled.is_empty() {
@@ -315,7 +318,7 @@ impl Lockspace {
         self.families[usize::from(family)].master == self.me
     }
 
-    /// Tells holders what the core decided. What became of `asked`, a lock of this node, is returned instead.
+    /// Notifies holders of the core's decisions. The completion of this node's lock `asked` is returned instead.
     fn carry_out(&mut self, asked: Option<u64>) -> Option<Completion> {
         let mut reply = None;
         let mut effects = std::mem::take(&mut self.core.effects);

@@ -1,8 +1,9 @@
-//! What the group says, in the one order that all members hear.
+//! Handles group events, which all members receive in the same order.
 //!
-//! Each of it is an epoch. Who comes asks for the epoch and the masters of all families, and hears what they were at its question; what came
-//! since it applies itself, as all others did. Where all who were there before are gone, nobody is left to ask: it begins anew, and waits
-//! for the fencing of all who may still hold something.
+//! Each event starts an epoch. A joining node requests the current epoch and the masters of all shards. The reply describes the
+//! state at the time of its request, and the node applies all later events itself, as the other members did. If all earlier
+//! members have gone, there is no one to ask. The node then starts afresh, and waits for the fencing of all nodes that may still
+//! hold locks.
 
 use std::collections::BTreeSet;
 
@@ -17,27 +18,28 @@ use crate::name::FAMILIES;
 use crate::types::{Completion, Event, LockId, Status};
 use crate::wire::{Message, Present, Word};
 
-/// News that are kept while this node waits for an answer.
+/// The maximum number of events that are buffered while this node waits for the state.
 const LATER_MAX: usize = 4096;
 
-/// Each place of the group's order has room for so many news, as bits: more than follow from one.
+/// The number of low epoch bits that count events within one position of the group's order. This allows more events than one
+/// position can produce.
 const NEWS_BITS: u32 = 20;
 
-/// What a node knows that has just come.
+/// The state of a node that has just joined the group.
 #[derive(Debug, Default)]
 pub(super) struct Comes {
-    /// Who is in the group, and who may still do harm.
+    /// The group's members, and the failed nodes that are not fenced yet.
     all: Vec<NodeId>,
     feared: Vec<Life>,
-    /// Where in the group's order.
+    /// The position in the group's order.
     place: u64,
-    /// Who may know more, and is there.
+    /// The current members that may have the state.
     before: BTreeSet<NodeId>,
-    /// There was somebody.
+    /// There has been such a member.
     has_met: bool,
-    /// Its last question.
+    /// The number of this node's last state request.
     asked: u64,
-    /// The last question that all have heard, and who was feared then.
+    /// The last state request that the group delivered, and the unfenced nodes at that time.
     heard: Option<(u64, Vec<Life>)>,
     later: Vec<News>,
 }
@@ -50,7 +52,7 @@ impl Comes {
 }
 
 impl Lockspace {
-    /// What the group hears.
+    /// Handles a group event.
     pub fn handle_news(&mut self, now: Mono, news: &News) {
         match news {
             News::Active { .. } => {
@@ -62,7 +64,8 @@ impl Lockspace {
                 let is_in = matches!(self.standing, Standing::In);
                 self.lose(why);
                 if !is_in {
-                    // The node comes back once all of its groups have said that they gave up what they had, be that nothing.
+                    // Report the loss even if there were no locks, because the node rejoins only after all of its groups have
+                    // confirmed their release.
                     self.events.push_back(Event::Lost { why: why.clone() });
                 }
             }
@@ -81,7 +84,7 @@ impl Lockspace {
         }
     }
 
-    /// Everything is gone that this node had.
+    /// Drops all of this node's locks and state.
     fn lose(&mut self, why: &str) {
         for l in self.core.all().collect::<Vec<_>>() {
             self.core.take(l);
@@ -119,7 +122,8 @@ impl Lockspace {
         self.count_change(group);
         let before = group.all.iter().copied().filter(|id| *id != self.me).collect();
         let (all, feared, place) = (group.all.clone(), group.feared.clone(), group.place);
-        // An answer to an earlier stay of this node may still come. It has another number, since each stay begins at a place of its own.
+        // A reply to an earlier join of this node may still arrive. It has another number, because each join has its own position
+        // in the group's order.
         let asked = place << NEWS_BITS;
         self.standing = Standing::Comes(Comes { all, feared, place, before, asked, ..Comes::default() });
         self.ask_or_begin(now);
@@ -129,7 +133,7 @@ impl Lockspace {
         let Standing::Comes(comes) = &mut self.standing else { return };
         if comes.before.is_empty() {
             let Comes { all, feared, place, has_met, .. } = std::mem::take(comes);
-            // Greater than all before, of which frames may still be on their way. Where all nodes had left, the group's order begins anew.
+            // Exceed all earlier epochs, whose frames may still be in flight. The group's order restarts if all nodes had left.
             self.epoch = (place << NEWS_BITS).max(((self.last >> NEWS_BITS) + 1) << NEWS_BITS);
             self.begin(now, &all, &feared, !has_met && feared.is_empty());
         } else {
@@ -140,7 +144,7 @@ impl Lockspace {
         }
     }
 
-    /// Nobody is left who knows anything. `is_first`: nobody knew.
+    /// Starts afresh, because no member has the state. `is_first` means that there was no earlier state.
     fn begin(&mut self, now: Mono, all: &[NodeId], feared: &[Life], is_first: bool) {
         let present = |id: &NodeId| Present { node: *id, knows: *id == self.me, leaves: false, asked: 0 };
         let others = all.iter().map(present).collect::<Vec<_>>();
@@ -150,7 +154,7 @@ impl Lockspace {
         self.transfer(now, &moves, !is_first);
     }
 
-    /// These are members, and whether they know; of those others are lost.
+    /// Adds the current members, and the failed nodes that are not among them.
     fn meet(&mut self, all: &[Present], feared: &[Life]) {
         self.feared = feared.to_vec();
         for &Present { node, knows, leaves, asked } in all {
@@ -172,7 +176,7 @@ impl Lockspace {
         self.events.push_back(Event::Joined);
     }
 
-    /// News for a node that does not know yet what they change.
+    /// Handles a group event while this node is still waiting for the state.
     fn learn(&mut self, now: Mono, news: &News) {
         let Standing::Comes(comes) = &mut self.standing else { return };
         match news {
@@ -186,7 +190,7 @@ impl Lockspace {
                     comes.before.remove(id);
                 });
                 if !group.left.is_empty() {
-                    // It may have been the one that was about to answer.
+                    // Ask again, because the departed member may have been about to reply.
                     self.ask_or_begin(now);
                 }
             }
@@ -218,7 +222,7 @@ impl Lockspace {
         }
     }
 
-    /// The answer: how it was at the question. What came since follows.
+    /// Adopts the state as of this node's request, and then applies the events since.
     fn know(&mut self, now: Mono, state: &Word, news: &News) {
         let Word::State { epoch, tail, members, masters, .. } = state else { return };
         let Standing::Comes(comes) = &mut self.standing else { return };
@@ -241,10 +245,10 @@ impl Lockspace {
         self.read_ahead(now);
     }
 
-    /// News for a node that knows all that they change.
+    /// Applies a group event to the shared state.
     fn apply(&mut self, now: Mono, news: &News) {
         self.epoch = self.epoch.saturating_add(1);
-        // What it waits for may never come.
+        // Abandon the deadlock search, whose replies may never arrive.
         self.search = super::deadlock::Search::default();
         match news {
             News::Members(group) => self.regroup(now, group),
@@ -273,7 +277,8 @@ impl Lockspace {
                 let knows = self.members.knowing().contains(to);
                 let is_its = |f: &&u16| self.families.get(usize::from(**f)).is_some_and(|f| f.master == from);
                 let moves: Vec<_> = families.iter().filter(is_its).map(|family| (*family, *to)).collect();
-                // What a lost node holds only the present master knows: it stays that until nobody is feared.
+                // Only the current master knows what a failed node holds, so shards do not move until all failed nodes are
+                // fenced.
                 if knows && *to != from && self.feared.is_empty() {
                     self.transfer(now, &moves, false);
                     self.go_on_leaving(now);
@@ -310,7 +315,7 @@ impl Lockspace {
         self.say(&Word::State { to, number, epoch, tail, members, masters });
     }
 
-    /// From here on a member knows what all know, and everybody talks to it.
+    /// Records that a member has received the state. From now on, all members exchange frames with it.
     fn greet(&mut self, to: NodeId, number: u64) {
         let Some(member) = self.members.find_mut(to).filter(|m| m.asked == number && !m.knows) else {
             return;
@@ -323,7 +328,7 @@ impl Lockspace {
         self.spreads = true;
     }
 
-    /// The group has other members.
+    /// Handles a membership change.
     fn regroup(&mut self, now: Mono, group: &Group) {
         self.feared.clone_from(&group.feared);
         let mut touched = Vec::new();
@@ -350,7 +355,7 @@ impl Lockspace {
         self.grant_again(now, touched);
     }
 
-    /// A lost node waits for nothing any more. What it holds stays.
+    /// Cancels the waiting requests of a failed node. Its granted locks remain.
     fn stop_waiting(&mut self, now: Mono, who: u8) -> Vec<u32> {
         let waits = |l: &u32| {
             let lock = self.core.lock(*l);
@@ -358,13 +363,13 @@ impl Lockspace {
         };
         let all: Vec<u32> = self.core.all().filter(waits).collect();
         let touched = all.iter().map(|l| self.core.lock(*l).resource).collect();
-        // Nobody hears that any more.
+        // The failed node does not receive these completions.
         all.into_iter().for_each(|l| self.core.refuse(now, l, Status::Cancelled));
         self.carry_out(None);
         touched
     }
 
-    /// Grants what others may have now.
+    /// Grants whatever has become grantable on these resources.
     fn grant_again(&mut self, now: Mono, mut touched: Vec<u32>) {
         touched.sort_unstable();
         touched.dedup();
@@ -379,7 +384,7 @@ impl Lockspace {
         self.carry_out(None);
     }
 
-    /// A life can do nothing any more: what it had is free.
+    /// Frees the locks of an incarnation that has been fenced or has left.
     fn release(&mut self, now: Mono, life: &Life) {
         self.feared.retain(|feared| !feared.is_within(life));
         let is_it = |m: &Member| {
@@ -394,12 +399,12 @@ impl Lockspace {
         }
     }
 
-    /// Messages between this node and another member were lost: each tells the other one anew what it has there.
+    /// Recovers from lost messages between this node and another member. Each reports its locks to the other again.
     fn mend(&mut self, now: Mono, other: NodeId, since: u64) {
         let Some(who) = self.members.find(other) else { return };
         let link = self.members.link(other);
         if link.since != Some(since) {
-            // That was before they began anew.
+            // The loss happened before the link was last reopened.
             return;
         }
         link.open(self.epoch);

@@ -1,9 +1,10 @@
-//! What this node's users ask for.
+//! Handles the requests of this node's users.
 //!
-//! A lock has one thing under way at a time. Where this node is the master it is over at once, or waits in the resource's queue; else it
-//! is on its way to the master, and noted in `pending`, from which it is told again to the next master. Whatever a lock gives up is given
-//! up here when its user says so, and not only when the master has heard of it: so a master that is rebuilt from what holders say never
-//! hears of a right that nobody uses any more.
+//! A lock has at most one request in flight. If this node is the master, the request completes immediately or waits in the
+//! resource's queue. Otherwise it is sent to the master and recorded in `pending`, so that it can be resent to a new master.
+//!
+//! A down-conversion or unlock takes effect locally as soon as the user requests it, without waiting for the master. A master
+//! that is rebuilt from the holders' reports therefore never sees a mode that is no longer in use.
 
 use base::{Mono, NodeId};
 
@@ -14,7 +15,7 @@ use crate::name::{Name, family};
 use crate::types::{Completion, LockId, Refusal, Reply, Request, Status};
 use crate::wire::Message;
 
-/// What stays of a lock's flags when it is converted.
+/// The flags that a lock keeps across conversions.
 const KEPT: u32 = Flags::PERSISTENT.0;
 
 impl Lockspace {
@@ -26,7 +27,7 @@ impl Lockspace {
         }
     }
 
-    /// Asks for a new lock.
+    /// Requests a new lock.
     pub fn lock(&mut self, now: Mono, request: &Request<'_>) -> Result<Reply, Refusal> {
         self.may_ask(now)?;
         let Request { mode, flags, pid, token, .. } = *request;
@@ -56,7 +57,7 @@ impl Lockspace {
         Ok(self.reply(id))
     }
 
-    /// A lock that nobody is left to use.
+    /// Takes over a lock whose process has exited.
     fn adopt_orphan(&mut self, request: &Request<'_>) -> Result<Reply, Refusal> {
         let r = self.core.find(request.name).ok_or(Refusal::NoOrphan)?;
         let orphan = |l: &u32| self.core.lock(*l).who == ME && self.core.lock(*l).marks & ORPHANED != 0;
@@ -91,7 +92,7 @@ impl Lockspace {
         if self.core.lock(l).pending == Pending::Nothing { Ok(l) } else { Err(Refusal::Busy) }
     }
 
-    /// Asks for another mode. `value` is written where the old mode may, and the flags say VALBLK.
+    /// Converts a lock to another mode. Writes `value` if the old mode allows it and the flags include VALBLK.
     pub fn convert(
         &mut self,
         now: Mono,
@@ -135,8 +136,8 @@ impl Lockspace {
         Ok(self.reply(lock.0))
     }
 
-    /// Gives a lock up. `value` is written where the mode may, and the flags say VALBLK. With FORCEUNLOCK whatever it waits for ends before,
-    /// as cancelled.
+    /// Releases a lock. Writes `value` if the mode allows it and the flags include VALBLK. With FORCEUNLOCK, a pending request is
+    /// cancelled first.
     pub fn unlock(
         &mut self,
         now: Mono,
@@ -149,7 +150,7 @@ impl Lockspace {
         let Lock { resource: r, mode: held, pending, .. } = *self.core.lock(l);
         match pending {
             Pending::Nothing => {}
-            // What only gives up waits for nobody: it is over soon.
+            // A down-conversion or unlock waits for no other holder, so it completes soon.
             Pending::Unlock | Pending::Release => return Err(Refusal::Busy),
             _ if flags.has(Flags::FORCEUNLOCK) => {
                 self.core.done(l, Status::Cancelled, false);
@@ -175,8 +176,8 @@ impl Lockspace {
         Ok(self.reply(lock.0))
     }
 
-    /// Whatever the lock waits for is not to be had any more. It ends with [`Status::Cancelled`], or as it would have: it may be on its
-    /// way already.
+    /// Cancels a lock's pending request. The request completes with [`Status::Cancelled`], or with its normal result if that is
+    /// already on its way.
     pub fn cancel(&mut self, now: Mono, lock: LockId) -> Result<(), Refusal> {
         let l = self.core.own(lock.0).ok_or(Refusal::Unknown)?;
         let Lock { resource: r, pending, op, .. } = *self.core.lock(l);
@@ -196,7 +197,7 @@ impl Lockspace {
         Ok(())
     }
 
-    /// What a holder of PW or EX leaves in the value block.
+    /// Writes or invalidates the value block for a holder of PW or EX.
     fn write(&mut self, r: u32, flags: Flags, value: Option<&[u8; VALUE_BYTES]>) -> Option<Value> {
         let old = self.core.resource(r).value;
         let number = old.number.saturating_add(1);
@@ -209,12 +210,12 @@ impl Lockspace {
         Some(new)
     }
 
-    /// A process is gone. What it held is given up, but for PERSISTENT locks: those become orphans.
+    /// Releases the locks of a process that has exited. PERSISTENT locks become orphans instead.
     pub fn exit(&mut self, now: Mono, pid: u32) {
         self.abandon(now, |process, _| process == pid);
     }
 
-    /// The same for the locks that `is_left` chooses, by their process and the token of what was asked of them last.
+    /// Like `exit`, for the locks that `is_left` selects by process ID and by the token of their last request.
     pub fn abandon(&mut self, now: Mono, is_left: impl Fn(u32, u64) -> bool) {
         let is_its = |l: &u32| {
             let lock = self.core.lock(*l);
@@ -226,7 +227,7 @@ impl Lockspace {
             let id = LockId(lock.id);
             if stays {
                 lock.marks |= ORPHANED;
-                // A conversion that waits is for nobody.
+                // Cancel a waiting conversion, whose requester has gone.
                 let _ = self.cancel(now, id);
             } else {
                 self.give_up(now, id);
@@ -234,7 +235,7 @@ impl Lockspace {
         }
     }
 
-    /// Of a process that is gone. What it may have been writing is worth nothing.
+    /// Releases a lock of an exited process, and invalidates a value that the process may have been writing.
     fn give_up(&mut self, now: Mono, id: LockId) {
         let Some(l) = self.core.own(id.0) else { return };
         let writes = self.core.lock(l).flags.has(Flags::VALBLK);
@@ -244,12 +245,12 @@ impl Lockspace {
         }
     }
 
-    /// Locks of processes that are gone, which could not be given up at once.
+    /// Retries the release of exited processes' locks that were busy.
     pub(super) fn bury(&mut self, now: Mono) {
         std::mem::take(&mut self.dying).into_iter().for_each(|id| self.give_up(now, id));
     }
 
-    /// Gives orphans up: of a node, and there of a process, or all (0).
+    /// Releases the orphans of process `pid` on `node`, or all of that node's orphans if `pid` is 0.
     pub fn purge(&mut self, now: Mono, node: NodeId, pid: u32) {
         if node != self.me {
             self.tell(node, &Message::Purge { pid });
@@ -269,7 +270,7 @@ fn place_mark(marks: &mut u8, mark: u8, is_set: bool) {
     *marks = if is_set { *marks | mark } else { *marks & !mark };
 }
 
-/// What VMS and the kernel refuse, too.
+/// Rejects the flag combinations that VMS and the kernel also reject.
 pub(super) fn check(flags: Flags, mode: Mode, is_new: bool) -> Result<(), Refusal> {
     let no = |text| Err(Refusal::Invalid(text));
     if flags.has(Flags::EXPEDITE) && !(is_new && mode == Mode::Nl) {

@@ -1,4 +1,4 @@
-//! How families get another master, or the same one again after messages were lost.
+//! Rebuilds shards on a new master, or on the same master after messages were lost.
 //!
 //! ```text
 //!   news: master lost │ families moved │ messages lost
@@ -7,14 +7,17 @@
 //!                                              │ waits for each member's Told, and for the fencing of who cannot say it
 //! ```
 //!
-//! A family's master is agreed state: it changes by news of the group alone, at the same place of its order on all members. From there on
-//! each holder tells the new master what it has and what it waits for, and whatever the last master still says has no effect, since it
-//! was written in an earlier epoch. So there is one master at a time, a rebuild needs nobody who leads it, and where the next news
-//! interrupts it, only what that changes begins anew: a family whose master stays keeps what it was told already.
+//! A shard's master is agreed state. It changes only through group events, at the same position in the group's order on all
+//! members. From then on, each holder reports its granted and waiting locks to the new master. Late messages from the previous
+//! master have no effect, because they carry an earlier epoch.
 //!
-//! A [`Gather`] is one such change as its master sees it: the families, and the lives whose locks it does not know yet. A member is taken off
-//! by its Told, a lost one when it is harmless. Nothing else ends it, so that nothing is granted that somebody may still hold.
-//! Families whose master lives are in none: their locks are granted as ever, and what a lost node has there stays until it is harmless.
+//! There is therefore one master at a time, and a rebuild needs no coordinator. If another event interrupts a rebuild, only the
+//! shards that it affects start over. A shard whose master stays keeps the reports that it has received.
+//!
+//! A [`Gather`] is one rebuild as its master sees it: the shards, and the incarnations whose locks are not known yet. A member is
+//! removed from it by its `Told` message, and a failed node by its fencing. Nothing else ends a rebuild, so nothing is granted
+//! that another node may still hold. Shards whose master is alive are not rebuilt. They keep granting, and a failed node's locks
+//! in them remain until it is fenced.
 
 use base::{Mono, NodeId};
 
@@ -26,26 +29,27 @@ use crate::wire::Message;
 
 #[derive(Debug)]
 pub(super) struct Gather {
-    /// When it began, as all count.
+    /// The epoch in which the rebuild began.
     pub epoch: u64,
-    /// In order.
+    /// The shards, sorted.
     pub families: Vec<u16>,
-    /// Lives of whose locks this node does not know yet, a bit for each.
+    /// A bitmask of the incarnations whose locks this node does not know yet.
     pub awaits: u64,
-    /// Members among them.
+    /// Some of those incarnations are current members.
     asks: bool,
-    /// What those that are to tell anew could write the value blocks of. Who is lost before it has told may have wanted to.
+    /// The resources whose value blocks the awaited holders could write. A holder that fails before it has reported may have
+    /// meant to write them.
     writers: Vec<(u8, Name)>,
 }
 
-/// Who is master of a family where nobody uses it more: the same for all who ask, and as many families for each.
+/// The default master of a shard, by rendezvous hashing. All members get the same result, and shards are spread evenly.
 pub(super) fn choose(family: u16, of: &[NodeId]) -> Option<NodeId> {
     let weight = |node: &&NodeId| hash(&(u64::from(node.0) << 16 | u64::from(family)).to_le_bytes()[..6]);
     of.iter().max_by_key(weight).copied()
 }
 
 impl Lockspace {
-    /// Families get another master with the news that was just heard. `is_lost`: the last one says nothing any more.
+    /// Moves shards to new masters in the current epoch. `is_lost` means that the previous master will send nothing more.
     pub(super) fn transfer(&mut self, now: Mono, moves: &[(u16, NodeId)], is_lost: bool) {
         let mut gained = Vec::new();
         let mut masters = Vec::new();
@@ -86,14 +90,15 @@ impl Lockspace {
         self.gather(now, gained, awaits, Vec::new());
     }
 
-    /// Waits until these lives have told what they have.
+    /// Starts a rebuild that waits for the incarnations in `awaits` to report their locks.
     pub(super) fn gather(&mut self, now: Mono, families: Vec<u16>, awaits: u64, writers: Vec<(u8, Name)>) {
         families.iter().for_each(|family| self.families[usize::from(*family)].rebuilds += 1);
         self.gathers.push(Gather { epoch: self.epoch, families, awaits, asks: true, writers });
         self.progress(now);
     }
 
-    /// This node is not master any more: only its own locks stay, as each holder knows them. `is_whole`: it knew all values.
+    /// Stops mastering a shard. Only this node's own locks remain, as any holder would store them. `is_whole` means that this
+    /// node knew all values.
     fn dismiss(&mut self, family: u16, to: NodeId, is_whole: bool) {
         for r in self.core.of_family(family) {
             let resource = self.core.resource(r);
@@ -114,7 +119,7 @@ impl Lockspace {
         }
     }
 
-    /// This node is master from now on: its own locks are the first that it knows of.
+    /// Starts mastering a shard, beginning with this node's own locks.
     fn adopt(&mut self, now: Mono, family: u16) {
         for r in self.core.of_family(family) {
             self.core.resource_mut(r).known = false;
@@ -126,7 +131,7 @@ impl Lockspace {
                         self.core.take(l);
                         self.core.put(l, Queue::Converting, false);
                     }
-                    // It took effect when it was asked for.
+                    // The down-conversion took effect when it was requested.
                     Pending::Release => self.core.done(l, Status::Granted, false),
                     Pending::Unlock => {
                         self.core.take(l);
@@ -141,7 +146,7 @@ impl Lockspace {
         self.carry_out(None);
     }
 
-    /// Tells the master of a family of all locks that this node has there.
+    /// Reports all of this node's locks in a shard to its master.
     pub(super) fn tell_family(&mut self, now: Mono, family: u16) {
         if self.core.is_unused(family) {
             return;
@@ -151,7 +156,7 @@ impl Lockspace {
         }
     }
 
-    /// Whether a family is being rebuilt, and waits for what that one has.
+    /// Whether a shard is being rebuilt and is waiting for the report of holder `who`.
     pub(super) fn is_awaited(&self, family: u16, who: u8) -> bool {
         self.gathers.iter().any(|g| g.awaits & 1 << who != 0 && g.families.binary_search(&family).is_ok())
     }
@@ -163,8 +168,9 @@ impl Lockspace {
         self.progress(now);
     }
 
-    /// A life does not say any more what it had, or does so anew. It may have been the last master, and have known values of names that
-    /// nobody uses. Gives what it could write, as far as that is known.
+    /// Stops waiting for an incarnation that will not report, or that will report again from the start. It may have been the
+    /// previous master and known the values of idle resources. Returns the resources whose values it could write, as far as they
+    /// are known.
     pub(super) fn wait_no_more(&mut self, who: u8) -> Vec<(u8, Name)> {
         let mut writers = Vec::new();
         for gather in self.gathers.iter_mut().filter(|g| g.awaits & 1 << who != 0) {
@@ -177,8 +183,8 @@ impl Lockspace {
         writers
     }
 
-    /// A life is over. What it could write it may have wanted to, also where it had yet to tell of that: to this node anew, or to a master
-    /// that does not know any of its locks.
+    /// Invalidates the values that an ended incarnation could write. This includes those that it had yet to report, either again
+    /// to this node or to a new master that knows none of its locks.
     pub(super) fn bury_writer(&mut self, who: u8, mut writers: Vec<(u8, Name)>) {
         for gather in self.gathers.iter().filter(|g| g.awaits & 1 << who != 0) {
             for family in &gather.families {
@@ -193,7 +199,7 @@ impl Lockspace {
         }
     }
 
-    /// A rebuild may be over, or have become one that takes as long as a fencing.
+    /// Checks whether a rebuild has finished, or is now waiting only for fencing.
     pub(super) fn progress(&mut self, now: Mono) {
         let present = self.members.bits(|m| !m.is_lost);
         let mut families: Vec<u16> = Vec::new();
@@ -212,7 +218,7 @@ impl Lockspace {
         self.finish(now);
     }
 
-    /// Who does not want to wait does not wait for a fencing.
+    /// Refuses NOQUEUE requests, which must not wait for fencing.
     fn refuse_tries(&mut self, now: Mono, family: u16) {
         for r in self.core.of_family(family) {
             let queues = [Queue::Converting, Queue::Waiting];
@@ -224,7 +230,7 @@ impl Lockspace {
         }
     }
 
-    /// Everything is known of some families: their locks are granted again.
+    /// Finishes the rebuilds that have all reports, and resumes granting in their shards.
     pub(super) fn finish(&mut self, now: Mono) {
         if !self.acts(now) {
             return;
@@ -252,8 +258,8 @@ impl Lockspace {
         self.carry_out(None);
     }
 
-    /// A member's locks are as if it had none: it tells of them anew, or is harmless. Gives the resources that it had any of, and those
-    /// that it could write the value blocks of.
+    /// Removes all locks of a member that will report them again or has been fenced. Returns the resources on which it had locks,
+    /// and those whose value blocks it could write.
     pub(super) fn strike(&mut self, who: u8) -> (Vec<u32>, Vec<(u8, Name)>) {
         let (mut touched, mut writers) = (Vec::new(), Vec::new());
         for l in 0..self.core.locks.len() as u32 {

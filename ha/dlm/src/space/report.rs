@@ -1,4 +1,4 @@
-//! What a lockspace tells of itself: plain values for `plinth dlm why`, `dlm_tool` and metrics.
+//! Status reports of a lockspace, as plain values for `plinth dlm why`, `dlm_tool` and metrics.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,8 @@ use crate::name::{Name, family};
 use crate::types::{Change, Holder, LockId, Obstacle, Why};
 
 impl Lockspace {
-    /// Who has a resource, who waits for it, and what for. Where another node is master, only this one's locks are known here: ask there.
+    /// The holders and waiters of a resource, and what blocks grants. If another node is its master, only this node's locks are
+    /// listed, so ask the master.
     pub fn why(&self, now: Mono, name: &[u8]) -> Why {
         let family = family(name, self.tail);
         let mut why = Why {
@@ -52,12 +53,12 @@ impl Lockspace {
         }
     }
 
-    /// What this node, as a master, grants some of its resources no sooner than.
+    /// What this node must wait for before it can grant locks on some of the resources that it masters.
     pub fn waits_for(&self, now: Mono) -> Vec<Obstacle> {
         self.obstacles(now, None)
     }
 
-    /// Resources that somebody waits for and that this node decides on, those with the longest waits first.
+    /// The resources with waiters that this node masters, longest wait first.
     pub fn contended(&self) -> Vec<Name> {
         let waiting = self.core.all().map(|l| self.core.lock(l)).filter(|lock| lock.queue != Queue::Granted);
         let mut waits: Vec<(Mono, u32)> = waiting.map(|lock| (lock.since, lock.resource)).collect();
@@ -83,7 +84,7 @@ impl Lockspace {
         all
     }
 
-    /// The last change of members.
+    /// The last membership change.
     pub fn change(&self) -> Change {
         let fencing = self.members.iter().filter(|(_, m)| m.is_lost).map(|(_, m)| m.node).collect();
         let mut change = Change { fencing, ..self.change.clone() };
@@ -103,28 +104,28 @@ impl Lockspace {
         };
     }
 
-    /// Locks that this node knows of, those of them that are its own, and resources.
+    /// The numbers of known locks, of this node's own locks, and of resources.
     pub fn counts(&self) -> (usize, usize, usize) {
         (self.core.lock_count, self.core.own_count, self.core.resource_count)
     }
 
-    /// Whether this node has that lock, or waits for it.
+    /// Whether this node holds or is waiting for this lock.
     pub fn has(&self, lock: LockId) -> bool {
         self.core.own(lock.0).is_some()
     }
 
-    /// Every lock that this node knows of, with the name of its resource: `dlm_tool lockdump`.
+    /// Every lock that this node knows of, with the name of its resource, for `dlm_tool lockdump`.
     pub fn dump(&self, now: Mono) -> impl Iterator<Item = (Name, Holder)> + '_ {
         let name = |l: u32| self.core.resource(self.core.lock(l).resource).name;
         self.core.all().map(move |l| (name(l), self.holder(now, l)))
     }
 
-    /// How many news all members have heard, as far as this node is.
+    /// The epoch that this node has reached.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// Who is master of a resource, as this node knows.
+    /// The master of a resource in this node's current epoch.
     pub fn master(&self, name: &[u8]) -> NodeId {
         self.families[usize::from(family(name, self.tail))].master
     }

@@ -1,8 +1,8 @@
-//! Which node is master of what: at first those whom the hash names, then those who use it.
+//! Distributes shards among masters: first by hash, and then to the nodes that use them.
 //!
-//! A master gives a family away by a word to the group, and goes on until that is heard. It does so where another member has asked for
-//! locks of it much more often than all others together, and where nobody has any while a member has just come. While somebody is to be
-//! fenced, nothing moves: only the present master knows what a lost node holds.
+//! A master hands over a shard with a group message, and keeps serving it until that message is delivered. It does so if another
+//! member has used the shard much more often than all others together, or if the shard is unused when a member joins. No shard
+//! moves while a node awaits fencing, because only the current master knows what the failed node holds.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,11 @@ use crate::name::FAMILIES;
 use crate::types::Event;
 use crate::wire::Word;
 
-/// After so many uses a master looks whose they were.
+/// The number of uses after which a master checks who uses a shard.
 const USES: u32 = 128;
 
 impl Lockspace {
-    /// Somebody uses a family. Who stays is the one with more than half of the uses, if there is one.
+    /// Counts a use of a shard in a majority vote. If one user has more than half of the uses, it ends up as the favourite.
     pub(super) fn vote(&mut self, family: u16, who: u8) {
         let family = &mut self.families[usize::from(family)];
         family.uses = family.uses.saturating_add(1);
@@ -33,7 +33,7 @@ impl Lockspace {
         }
     }
 
-    /// Gives families to whom they belong.
+    /// Hands shards over to the nodes that should master them.
     pub(super) fn spread(&mut self, now: Mono) {
         if !self.feared.is_empty() || !self.acts(now) {
             return;
@@ -41,7 +41,7 @@ impl Lockspace {
         let masters = self.members.lasting();
         let others: Vec<NodeId> = masters.iter().copied().filter(|id| *id != self.me).collect();
         if others.is_empty() || masters.contains(&self.me) && self.retires {
-            // Nobody stays, or nobody has heard yet that this one does not.
+            // Either no other member stays, or the group has not yet delivered this node's announcement that it is leaving.
             return self.retired();
         }
         let spreads = std::mem::take(&mut self.spreads);
@@ -76,7 +76,7 @@ impl Lockspace {
         }
     }
 
-    /// Who had three of four uses since it was last looked, if that is another node.
+    /// The node that had three quarters of the shard's uses since the last check, if any.
     fn favourite(&mut self, family: u16) -> Option<NodeId> {
         let known = &mut self.families[usize::from(family)];
         let (votes, uses) = (std::mem::take(&mut known.votes), std::mem::take(&mut known.uses));
@@ -84,11 +84,11 @@ impl Lockspace {
         member.map(|m| m.node).filter(|_| votes >= uses / 2)
     }
 
-    /// This node is about to leave, and has given up its locks: others get its families, and what their value blocks are.
-    /// [`Event::Retired`] follows. Without this nothing is lost but value blocks.
+    /// Hands this node's shards and their value blocks to other members before it leaves. The node must have released its locks.
+    /// [`Event::Retired`] follows. Leaving without this call loses only value blocks.
     pub fn retire(&mut self, now: Mono) {
         if !matches!(self.standing, Standing::In) {
-            // It has nothing.
+            // There is nothing to hand over.
             self.events.push_back(Event::Retired);
             return;
         }
