@@ -56,7 +56,7 @@ pub struct Change<'a> {
     pub(crate) totals: StatfsChange,
     pub(crate) quotas: BTreeMap<Owner, i64>,
     puts: Vec<Put>,
-    /// See [`FileSystem::zeroed`].
+    /// A new entry for [`FileSystem::zeroed`].
     pub(crate) zeroed: Option<(u64, u64)>,
 }
 

@@ -232,7 +232,7 @@ pub struct Why {
     pub glock: Glock,
     /// The lock manager's view. `None` if the mount does not use one.
     pub cluster: Option<ha_locks::api::Why>,
-    /// See [`Mount::waits_for`].
+    /// What blocks new glock grants, as in [`Mount::waits_for`].
     pub waits_for: Option<String>,
 }
 

@@ -28,7 +28,7 @@ impl Access {
     pub const WRITE: Access = Access(2);
     pub const READ_WRITE: Access = Access(6);
     pub const EXECUTE: Access = Access(1);
-    /// Adding or removing a name in a directory.
+    /// Adding or removing a directory entry.
     pub const MODIFY_DIRECTORY: Access = Access(3);
 }
 

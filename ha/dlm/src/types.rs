@@ -177,9 +177,9 @@ pub struct Why {
 pub enum Obstacle {
     /// This node has no valid lease.
     Quorum,
-    /// This node has not reported its locks yet.
+    /// The given node has not reported its locks yet.
     Answer(NodeId),
-    /// This node has failed and is not fenced yet, so it may still hold the lock.
+    /// The given node has failed and is not fenced yet, so it may still hold the lock.
     Fencing(NodeId),
 }
 

@@ -10,9 +10,9 @@ use super::minor::MINOR_MAX;
 enum Effect {
     Flag(fn(&mut Options)),
     Value(fn(&mut Options, &str) -> Result<(), String>),
-    /// Programs cannot tell the difference.
+    /// The option is accepted silently, because programs cannot tell the difference.
     Ignored,
-    /// It has no effect, and what happens instead is at least as safe.
+    /// The option has no effect, and the actual behaviour is at least as safe.
     Warning(&'static str),
     Rejected(&'static str),
 }

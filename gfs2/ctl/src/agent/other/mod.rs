@@ -174,7 +174,8 @@ fn check_attachment(place: &Place, p: &Parameters, t: &Terminal<'_>) -> Result<(
     if attached.iter().filter_map(|one| one["path"].as_str()).any(is_device_or_partition) {
         return Ok(());
     }
-    // It may also be somebody else's loop or NBD device, which can be read. A forced detach may have removed the device node too.
+    // The device may also be another program's loop or NBD device, which is readable. A forced detach may have removed the device
+    // node too.
     read(&place.source).map_err(|e| {
         let directory = p.directory.display();
         generic(format!(

@@ -91,7 +91,7 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// Claims the device that has `superblock`. While it waits, `progress` is told for what, once a second.
+    /// Claims the device that has `superblock`. While it waits, it reports the reason to `progress` once a second.
     pub fn acquire(
         around: &dyn Surroundings,
         superblock: &Superblock,
