@@ -1,4 +1,4 @@
-//! Which agents a node has, and what they say of themselves.
+//! Lists the agents installed on a node and reads their metadata.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -16,7 +16,7 @@ use crate::surroundings::Surroundings;
 use crate::{filesystem, scripts, systemd};
 
 const PROVIDER: &str = "plinth";
-/// The agents of that provider which are part of the daemon.
+/// The agents of `PROVIDER` that are built into the daemon, with their metadata.
 const BUILT_IN: &[(&str, &str)] = &[
     ("IPaddr2", include_str!("../metadata/IPaddr2.xml")),
     ("LVM-activate", include_str!("../metadata/LVM-activate.xml")),
@@ -25,10 +25,10 @@ const BUILT_IN: &[(&str, &str)] = &[
     ("iSCSITarget", include_str!("../metadata/iSCSITarget.xml")),
 ];
 const LIMIT: Duration = Duration::from_secs(30);
-/// Of an init script, in which its header is looked for.
+/// How much of an init script is searched for its header.
 const HEADER_BYTES: u64 = 16 << 10;
 
-/// The kinds of agents.
+/// The supported agent standards.
 pub fn standards() -> &'static [&'static str] {
     &["lsb", "ocf", "service", "systemd"]
 }
@@ -47,13 +47,13 @@ fn ocf(root: &Root) -> PathBuf {
     root.join(OCF_ROOT).join("resource.d")
 }
 
-/// Of OCF agents, sorted.
+/// The OCF agent providers, sorted.
 pub fn providers(root: &Root) -> Vec<String> {
     let all: BTreeSet<String> = entries(&ocf(root), Path::is_dir).chain([PROVIDER.to_owned()]).collect();
     all.into_iter().collect()
 }
 
-/// The names of the agents of a standard, sorted; of OCF, those of one provider or of all.
+/// The sorted names of a standard's agents. For OCF, `provider` restricts the list to one provider.
 pub fn list(root: &Root, standard: &str, provider: Option<&str>) -> Vec<String> {
     let mut all = BTreeSet::new();
     let is_wanted = |name: &String| standard == "ocf" && provider.is_none_or(|wanted| wanted == name);
@@ -79,7 +79,7 @@ pub fn list(root: &Root, standard: &str, provider: Option<&str>) -> Vec<String> 
     all.into_iter().collect()
 }
 
-/// Asks `agent`, which is written as in a `primitive`.
+/// Returns the metadata of `agent`, which is named as in a `primitive`.
 pub fn describe(root: &Root, agent: &str) -> Result<Metadata, String> {
     let parse = |xml: &str| Metadata::parse(xml).map_err(|why| format!("the meta-data of {agent}: {why}"));
     if let Some((_, xml)) = BUILT_IN.iter().find(|(name, _)| agent == format!("ocf:{PROVIDER}:{name}")) {
@@ -129,7 +129,7 @@ fn printed(command: &mut Command, agent: &str) -> Result<String, String> {
     }
 }
 
-/// By its comment, LSB Core 5.0, 22.3.
+/// Builds metadata from an init script's header comment (LSB Core 5.0, 22.3).
 fn of_script(agent: &str, path: &Path) -> Result<Metadata, String> {
     let mut header = Vec::new();
     let read = std::fs::File::open(path).and_then(|file| file.take(HEADER_BYTES).read_to_end(&mut header));
@@ -145,7 +145,7 @@ fn of_script(agent: &str, path: &Path) -> Result<Metadata, String> {
     Ok(plain(agent, &short, &field("Description:").unwrap_or_else(|| short.clone()), "15s"))
 }
 
-/// Of one that has no parameters.
+/// Builds metadata for an agent without parameters.
 fn plain(agent: &str, short: &str, long: &str, timeout: &str) -> Metadata {
     let action = |name: &str| Action {
         name: name.to_owned(),

@@ -1,4 +1,4 @@
-//! File systems: rgmanager's three types are `ocf:plinth:Filesystem` with other names for its parameters.
+//! File system agents. rgmanager's three types map to `ocf:plinth:Filesystem` with renamed parameters.
 
 use std::time::Instant;
 
@@ -31,7 +31,7 @@ fn translated(call: &Call) -> Vec<(String, String)> {
         ("directory", text("mountpoint")),
         ("fstype", kind.to_owned()),
         ("options", text("options")),
-        // Users that stay would have the node fenced.
+        // On by default, because processes that keep the mount busy would get the node fenced.
         ("force_unmount", is_on(call, "force_unmount").unwrap_or(true).to_string()),
         ("run_fsck", if is_on(call, "force_fsck") == Some(true) { "force" } else { "auto" }.to_owned()),
     ];
@@ -43,10 +43,10 @@ pub fn run(around: &Surroundings, call: &Call, until: Instant) -> Done {
     if !call.agent.contains(':') {
         told.parameters = translated(call);
     }
-    // As rgmanager leaves it: other services, or fstab, may have it on all nodes.
+    // Like rgmanager, leave it mounted on stop: other services, or fstab, may mount it on all nodes.
     let is_everywhere = call.agent == "clusterfs" && is_on(call, "force_unmount") != Some(true);
     if is_everywhere {
-        // So that one without cluster locks is refused.
+        // This makes the agent reject a file system without cluster locking.
         told.meta.push(("clone_max".into(), "2".into()));
     }
     let mut command = around.own(COMMAND);
@@ -55,7 +55,7 @@ pub fn run(around: &Surroundings, call: &Call, until: Instant) -> Done {
     if !is_everywhere && (call.agent != "netfs" || is_on(call, "no_unmount") != Some(true)) {
         return work();
     }
-    // It stays mounted, so the mount does not tell where the service is.
+    // The file system stays mounted, so the mount does not show where the service runs.
     match call.operation {
         Operation::Stop => service(around, call),
         Operation::Monitor if !Started::of(&around.root, call).is() => service(around, call),

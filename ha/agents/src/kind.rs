@@ -1,4 +1,4 @@
-//! What the name of an agent stands for.
+//! Resolves an agent's name to its implementation.
 
 use std::path::PathBuf;
 
@@ -8,12 +8,12 @@ pub const OCF_ROOT: &str = "/usr/lib/ocf";
 pub const INIT: &str = "/etc/init.d";
 const RGMANAGER: &str = "/usr/share/cluster";
 
-/// How a program is asked, and how it answers.
+/// The calling convention of an agent program: its actions and exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
     Ocf,
     Lsb,
-    /// OCF's, with `status` for `monitor`.
+    /// Like OCF, but with `status` instead of `monitor`.
     Rgmanager,
 }
 
@@ -22,7 +22,7 @@ pub enum Kind {
     Address,
     Filesystem,
     Volumes,
-    /// The root of one of rgmanager's trees, or the lock manager: there is nothing to do.
+    /// The root of an rgmanager tree, or the lock manager. Neither requires any action.
     Service,
     /// rgmanager's `script`.
     Script,
@@ -30,7 +30,7 @@ pub enum Kind {
     Unit(String),
 }
 
-/// It leads out of no folder, and is no option.
+/// Whether `word` is a safe name: it cannot escape a directory or be mistaken for an option.
 pub fn is_name(word: &str) -> bool {
     !word.is_empty() && !word.starts_with(['.', '-']) && !word.contains(['/', '\0'])
 }

@@ -1,14 +1,15 @@
-//! Resource agents: what starts, watches and stops one resource on this node.
+//! Resource agents, which start, monitor and stop one resource on this node.
 //!
 //! ```text
 //!   Call ─▶ its resource's turn ─▶ a thread ─┬─▶ built in: those of the daemon's parts, address, volume group
 //!                                            └─▶ a program: OCF, LSB, systemctl, rgmanager's scripts, `plinth ocf-filesystem`
 //! ```
 //!
-//! - A call is answered in time, whatever its agent does. One that is late keeps its resource's turn until it is over, so that no stop
-//!   says "stopped" beside a start that may still succeed.
-//! - The daemon makes no call that could wait for a device that it serves: mounts and volume groups are the work of processes.
-//! - What an agent has started outlives the daemon.
+//! - A call returns on time, whatever its agent does. A call that times out keeps its resource locked (its "turn") until the
+//!   agent finishes, so a stop never reports success while a start could still succeed.
+//! - The daemon makes no system call that could wait for a device that it serves. Child processes handle mounts and volume
+//!   groups.
+//! - Anything that an agent starts outlives the daemon.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -44,19 +45,19 @@ use crate::kind::Kind;
 use crate::surroundings::Surroundings;
 use crate::turns::Turns;
 
-/// How long after its timeout a call is answered at the latest.
+/// A call returns at most this long after its timeout.
 const GRACE: Duration = Duration::from_millis(1500);
-/// A longer timeout is this one.
+/// Longer timeouts are clamped to this value.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Between two looks at what a start waits for.
+/// The poll interval while a start waits for a prerequisite.
 const GLANCE: Duration = Duration::from_millis(50);
 
-/// An agent that is part of the daemon.
+/// An agent that is built into the daemon.
 pub trait BuiltIn: Send + Sync {
-    /// Whether it is the one for [`Call::agent`].
+    /// Whether this agent implements [`Call::agent`].
     fn serves(&self, agent: &str) -> bool;
-    /// On a thread of its own, and never beside another call for the same instance.
+    /// Runs `call` on a dedicated thread. Calls for the same instance never run concurrently.
     fn run(&self, call: &Call) -> Outcome;
 }
 
@@ -77,7 +78,7 @@ struct All {
 }
 
 impl Agents {
-    /// Those of `built_in` are asked first.
+    /// Creates the agents. Those in `built_in` take precedence over all others.
     pub fn new(root: &Root, built_in: Vec<Arc<dyn BuiltIn>>) -> Agents {
         sys::keep_descriptors();
         let all = All { built_in, addresses: Addresses::default(), surroundings: Surroundings::new(root) };
@@ -89,7 +90,7 @@ impl Agents {
         }
     }
 
-    /// A start waits while `is_early` says that something which it needs is on its way, for half of its timeout at most.
+    /// Delays a start while `is_early` reports that a prerequisite is still pending, for at most half of the start's timeout.
     #[must_use]
     pub fn waiting_while(self, is_early: impl Fn(&Call) -> bool + Send + Sync + 'static) -> Agents {
         Agents { is_early: Box::new(is_early), ..self }
@@ -101,7 +102,7 @@ impl Agents {
         Agents { review: Box::new(review), ..self }
     }
 
-    /// Waits for the agent, until the call's timeout and a short grace.
+    /// Runs the agent and waits for it, for at most the call's timeout plus a short grace period.
     pub fn run(&self, call: &Call) -> Outcome {
         (self.review)(call, self.run_agent(call))
     }
@@ -115,14 +116,14 @@ impl Agents {
         while call.operation == Operation::Start && began.elapsed() < timeout / 2 && (self.is_early)(call) {
             std::thread::sleep(GLANCE);
         }
-        // A moment's wait does not show in what agents are told.
+        // Round down, so that a brief wait does not change the timeout that agents see.
         let waited_ms = began.elapsed().as_millis() as u64 / 100 * 100;
         let call = Call { timeout_ms: call.timeout_ms.saturating_sub(waited_ms), ..call.clone() };
         let (all, until, (tell, told)) = (self.all.clone(), began + timeout, sync_channel(1));
         let work = move || {
             let outcome = all.run(&call, until);
             drop(turn);
-            // Nobody waits for one that is late.
+            // The receiver is gone if the call has timed out.
             let _ = tell.send(outcome);
         };
         if let Err(e) = std::thread::Builder::new().name("agent".into()).spawn(work) {
@@ -135,12 +136,13 @@ impl Agents {
         }
     }
 
-    /// The node may still act: leases of addresses are extended, and announcements that are due are made. To be called about every 250 ms.
+    /// Renews address leases and sends the announcements that are due. Call this about every 250 ms while the node holds a valid
+    /// cluster lease.
     pub fn renew(&self) {
         self.all.addresses.renew();
     }
 
-    /// The network may have changed: from the next renewal on, all addresses are announced as after their start.
+    /// Restarts the announcement schedule of every address at the next renewal. Call this when the network may have changed.
     pub fn announce(&self) {
         self.all.addresses.announce();
     }

@@ -1,49 +1,49 @@
-//! What an agent says of itself (OCF Resource Agent API 1.1, "Resource Agent Meta-Data").
+//! Agent metadata (OCF Resource Agent API 1.1, "Resource Agent Meta-Data").
 
 use roxmltree::{Document, Node, ParsingOptions};
 use serde::Serialize;
 
-/// Elements in each other; OCF's have six.
+/// The maximum nesting depth of XML elements. OCF metadata needs six levels.
 const DEPTH_MAX: usize = 32;
 const NODES_MAX: u32 = 100_000;
 
-/// An agent.
+/// An agent's description of itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Metadata {
-    /// Without standard and provider.
+    /// The agent's name, without the standard and provider.
     pub name: String,
-    /// What it is for, in a line.
+    /// A one-line description.
     pub short: String,
-    /// And in full.
+    /// The full description.
     pub long: String,
-    /// In its order.
+    /// The parameters, in the agent's order.
     pub parameters: Vec<Parameter>,
-    /// With what it advises.
+    /// The supported actions, with the agent's recommended settings.
     pub actions: Vec<Action>,
 }
 
-/// What an agent can be given.
+/// A parameter that an agent accepts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Parameter {
-    /// Without `OCF_RESKEY_`.
+    /// The name, without the `OCF_RESKEY_` prefix.
     pub name: String,
-    /// What it is for, in a line.
+    /// A one-line description.
     pub short: String,
-    /// And in full.
+    /// The full description.
     pub long: String,
-    /// `string`, `integer`, `boolean` ...
+    /// The value's type, such as `string`, `integer` or `boolean`.
     pub kind: String,
-    /// What counts without it.
+    /// The value that applies if the parameter is omitted.
     pub default: Option<String>,
-    /// It has to be given.
+    /// Whether the parameter is mandatory.
     pub required: bool,
-    /// No two resources have the same value.
+    /// Whether each resource must have a different value.
     pub unique: bool,
-    /// It should not be given any more.
+    /// Whether the parameter should no longer be used.
     pub deprecated: bool,
 }
 
-/// What an agent can be asked; the attributes as they are written.
+/// An action that an agent supports. The attributes are not parsed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[allow(missing_docs)]
 pub struct Action {
@@ -55,7 +55,7 @@ pub struct Action {
 }
 
 impl Metadata {
-    /// Reads what `meta-data` prints.
+    /// Parses the output of the `meta-data` action.
     pub fn parse(xml: &str) -> Result<Metadata, String> {
         if xml.contains("<!ENTITY") || depth(xml) > DEPTH_MAX {
             return Err(format!("it has entities, or more than {DEPTH_MAX} elements in each other"));
@@ -77,7 +77,7 @@ impl Metadata {
     }
 }
 
-/// No less than the parser's, which takes stack for each level.
+/// An upper bound on the nesting depth that the XML parser will reach. The parser uses stack space for each level.
 fn depth(xml: &str) -> usize {
     let (mut rest, mut open, mut most) = (xml, 0usize, 0);
     while let Some((_, tag)) = rest.split_once('<') {
@@ -118,7 +118,7 @@ fn name(of: Node<'_, '_>) -> Result<String, String> {
     attribute(of, "name").ok_or_else(|| format!("a <{}> has no name", of.tag_name().name()))
 }
 
-/// The English one, or else the first.
+/// Returns the English description, or else the first one.
 fn description(of: Node<'_, '_>, element: &'static str) -> String {
     let found = children(of, element).min_by_key(|text| text.attribute("lang") != Some("en"));
     let pieces =

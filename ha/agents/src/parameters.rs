@@ -1,4 +1,4 @@
-//! What a call says, and the ways in which it ends early.
+//! Reads the parameters of a call, and builds the outcomes that end a call early.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -6,14 +6,14 @@ use std::str::FromStr;
 use ha_conf::rm::Operation;
 use ha_manager::agent::{Call, Code, Outcome};
 
-/// Either way it is the answer.
+/// The result of a step. `Err` holds an outcome that ends the call early.
 pub type Done<T = Outcome> = Result<T, Outcome>;
 
 pub fn error(why: impl Display) -> Outcome {
     Outcome::because(Code::Error, &why.to_string())
 }
 
-/// It is wrong on all nodes.
+/// A configuration error, which applies to all nodes.
 pub fn wrong(why: impl Display) -> Outcome {
     Outcome::because(Code::NotConfigured, &why.to_string())
 }
@@ -30,7 +30,7 @@ fn value<'c>(all: &'c [(String, String)], name: &str) -> Option<&'c str> {
     all.iter().rfind(|(known, _)| known == name).map(|(_, value)| value.as_str()).filter(|v| !v.is_empty())
 }
 
-/// One that is empty is not given.
+/// Looks up a parameter. An empty value counts as unset.
 pub fn given<'c>(call: &'c Call, name: &str) -> Option<&'c str> {
     value(&call.parameters, name)
 }
@@ -54,7 +54,7 @@ pub fn number<T: FromStr>(call: &Call, name: &str, default: T) -> Done<T> {
     given(call, name).map_or(Ok(default), read)
 }
 
-/// The resource's name, and its number where several of a clone may run on one node.
+/// The resource's name, plus the instance number if several instances of a clone may run on one node.
 pub fn instance(call: &Call) -> String {
     let is_unique = meta(call, "globally_unique").and_then(base::switch) == Some(true);
     match meta(call, "clone").filter(|_| is_unique) {

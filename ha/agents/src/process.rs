@@ -1,5 +1,5 @@
-//! An agent's process. Unlike with [`service::program`], one that is late may tidy up, one that says much goes on, and what it leaves
-//! behind is meant to stay.
+//! Runs an agent's process. Unlike with [`service::program`], a process that times out may clean up first, a process with a lot
+//! of output keeps running, and any processes that it leaves behind are meant to keep running.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -15,29 +15,30 @@ use rustix::process::{
     Pid, PidfdFlags, Resource, Rlimit, Signal, getrlimit, kill_process_group, pidfd_open, prlimit,
 };
 
-/// The last bytes of each output that are kept; also what a pipe holds at most.
+/// How many trailing bytes of each output stream are retained. This is also a pipe's maximum capacity.
 const KEPT_BYTES: usize = 1 << 20;
-/// Between SIGTERM and SIGKILL.
+/// The delay between SIGTERM and SIGKILL.
 const FAREWELL: Duration = Duration::from_secs(1);
-/// The soft limit of open files that programs count on, for select(2).
+/// The soft limit on open files that programs expect, because of select(2).
 const FILES: u64 = 1024;
 
 pub struct Ended {
-    /// None: it was late.
+    /// `None` if the process timed out.
     pub status: Option<ExitStatus>,
     pub out: String,
     pub err: String,
 }
 
-/// What a process is run for.
+/// Whether a process only inspects a resource or changes it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Work {
     Look,
-    /// It must not happen after its time: the process ends with the daemon, and one that hangs in the kernel is waited for.
+    /// The change must not take effect after its deadline. The process is killed if the daemon exits, and waited for if it hangs
+    /// in the kernel.
     Change,
 }
 
-/// A member of the agent's process group that ends all of it when the daemon's end of a pipe closes.
+/// A process in the agent's process group that kills the whole group when the daemon's end of a pipe closes.
 struct Guard(Child);
 
 impl Guard {
@@ -55,13 +56,13 @@ impl Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        // Before its pipe closes.
+        // Kill the guard before its pipe closes.
         let _ = self.0.kill().and_then(|()| self.0.wait());
     }
 }
 
 struct Output {
-    /// None once nobody can write to it.
+    /// `None` once all writers have closed the pipe.
     pipe: Option<File>,
     said: Vec<u8>,
 }
@@ -75,7 +76,7 @@ impl Output {
 
     fn read(&mut self) {
         let Some(pipe) = &self.pipe else { return };
-        // While there is a writer, the end of what is there comes as `WouldBlock`.
+        // While a writer remains, an empty pipe returns `WouldBlock`.
         if pipe.take(KEPT_BYTES as u64).read_to_end(&mut self.said).is_ok_and(|bytes| bytes < KEPT_BYTES) {
             self.pipe = None;
         }
@@ -84,7 +85,8 @@ impl Output {
         }
     }
 
-    /// A daemon that still has the pipe would get SIGPIPE without a reader. That has to outlive us, and ends with the last writer.
+    /// Returns the output. A daemon that inherited the pipe would get SIGPIPE without a reader, so `cat` takes over as the
+    /// reader. It can outlive this process, and exits after the last writer.
     fn end(mut self) -> String {
         self.read();
         if let Some(pipe) = self.pipe {
@@ -102,7 +104,7 @@ impl Output {
     }
 }
 
-/// Runs `command` in a process group of its own, which is ended where its leader is still there at `until`.
+/// Runs `command` in its own process group. Kills the group if its leader is still running at `until`.
 pub fn run(command: &mut Command, until: Instant, work: Work) -> io::Result<Ended> {
     command.process_group(0).current_dir("/");
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
@@ -113,7 +115,7 @@ pub fn run(command: &mut Command, until: Instant, work: Work) -> io::Result<Ende
     let status = if matches!(watched, Ok((true, _))) {
         Some(child.wait()?)
     } else {
-        // The leader is not reaped yet, so the number is still its group's.
+        // The leader has not been reaped yet, so its PID still identifies the group.
         let _ = kill_process_group(pid, Signal::KILL);
         if work == Work::Change {
             child.wait()?;
@@ -125,16 +127,16 @@ pub fn run(command: &mut Command, until: Instant, work: Work) -> io::Result<Ende
     Ok(Ended { status, out, err })
 }
 
-/// Services do not share the daemon's protection from the kernel's search for memory, nor its many files. This is done from outside,
-/// since code between fork and exec would have the daemon's whole address space copied. Real-time priority is never inherited.
+/// Keeps services from inheriting the daemon's OOM protection and high file limit. The parent does this, because running code
+/// between fork and exec would require copying the daemon's whole address space. Real-time priority is never inherited.
 fn make_ordinary(pid: Pid) {
-    // It may have ended already.
+    // The process may have exited already.
     let _ = std::fs::write(format!("/proc/{}/oom_score_adj", pid.as_raw_nonzero()), "0");
     let files = getrlimit(Resource::Nofile);
     let _ = prlimit(Some(pid), Resource::Nofile, Rlimit { current: files.current.min(Some(FILES)), ..files });
 }
 
-/// Whether it has ended in time, and its outputs.
+/// Returns whether the child exited in time, and its output streams.
 fn watch(child: &mut Child, until: Instant) -> io::Result<(bool, [Output; 2])> {
     let pid = Pid::from_child(child);
     let end = pidfd_open(pid, PidfdFlags::empty())?;

@@ -1,4 +1,4 @@
-//! Agents that are programs: OCF's, init scripts, rgmanager's.
+//! Agents that are external programs: OCF agents, init scripts and rgmanager agents.
 
 use std::path::Path;
 use std::time::Instant;
@@ -11,7 +11,7 @@ use crate::parameters::{Done, given, is_probe, no_roles};
 use crate::started::Started;
 use crate::surroundings::{Surroundings, exit_of};
 
-/// What has never run here is stopped, also without an agent: a typing error must not have the node fenced.
+/// Handles a missing agent. Stopping a resource that never ran here succeeds, because a typo must not get the node fenced.
 pub fn missing(around: &Surroundings, call: &Call, why: &str) -> Done {
     if call.operation == Operation::Stop && !Started::of(&around.root, call).is() {
         return Ok(Outcome::of(Code::Ok));
@@ -31,7 +31,7 @@ pub fn not_there(agent: &str, path: &Path) -> String {
     format!("the agent {agent} is not installed: there is no {}{ours}", path.display())
 }
 
-/// Does `work`, and keeps in mind whether the instance may run afterwards.
+/// Runs `work`, and records whether the instance may be running afterwards.
 pub fn remembering(around: &Surroundings, call: &Call, work: impl FnOnce() -> Done) -> Done {
     let started = Started::of(&around.root, call);
     if call.operation == Operation::Start {
@@ -51,7 +51,7 @@ pub fn remembering(around: &Surroundings, call: &Call, work: impl FnOnce() -> Do
     Ok(outcome)
 }
 
-/// The root of a tree does nothing, and runs from its start to its stop.
+/// The agent for the root of a tree. It does nothing, and counts as running between a start and a stop.
 pub fn service(around: &Surroundings, call: &Call) -> Done {
     let started = Started::of(&around.root, call);
     match call.operation {
@@ -69,7 +69,7 @@ pub fn script(around: &Surroundings, call: &Call, until: Instant) -> Done {
     if !file.is_absolute() {
         return missing(around, call, &format!("file is '{}'; a whole path is right", file.display()));
     }
-    // It may lie on a file system of its own service.
+    // The script may be on a file system that its own service mounts.
     if is_probe(call) && !file.exists() && !Started::of(&around.root, call).is() {
         return Ok(Outcome::of(Code::NotRunning));
     }
@@ -96,7 +96,7 @@ pub fn run(around: &Surroundings, dialect: Dialect, path: &Path, call: &Call, un
         let exit = exit_of(&mut command, call, until)?;
         let code = match (dialect, Code::of(exit.code)) {
             (Dialect::Lsb, _) => of_lsb(call.operation, exit.code),
-            // rgmanager has no probes, and its agents have one code for "does not run" and "has failed".
+            // rgmanager has no probes, and its agents use the same exit code for "not running" and "failed".
             (Dialect::Rgmanager, Code::Error) if is_probe(call) && !Started::of(&around.root, call).is() => {
                 Code::NotRunning
             }
@@ -107,7 +107,7 @@ pub fn run(around: &Surroundings, dialect: Dialect, path: &Path, call: &Call, un
     })
 }
 
-/// Agents look for a volume in /dev, where it is only once it is attached. If that fails, they say what they lack.
+/// Attaches the resource's volumes, because agents expect them in /dev. If that fails, the agent reports the missing device.
 fn attach(around: &Surroundings, call: &Call, until: Instant) -> Done<()> {
     let devices = ["device", "path"].into_iter().filter_map(|name| given(call, name));
     for device in devices.filter(|device| device.starts_with("/dev/") && !Path::new(device).exists()) {
@@ -119,7 +119,7 @@ fn attach(around: &Surroundings, call: &Call, until: Instant) -> Done<()> {
     Ok(())
 }
 
-/// LSB Core 5.0, 22.2. `status` has codes of its own, to which pacemaker has added 150 and 151.
+/// Maps an LSB exit code (LSB Core 5.0, 22.2). `status` has its own codes, to which Pacemaker adds 150 and 151.
 fn of_lsb(operation: Operation, exit: i32) -> Code {
     match (operation, exit) {
         (Operation::Monitor, 1..=3) => Code::NotRunning,

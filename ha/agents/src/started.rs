@@ -1,4 +1,5 @@
-//! Which instances may run on this node since it has booted, for agents that cannot tell: an empty file each.
+//! Records which instances may be running on this node, for agents that cannot tell. Each has an empty marker file, which lasts
+//! until reboot.
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -8,16 +9,16 @@ use ha_manager::agent::Call;
 
 use crate::parameters::{Done, error, instance};
 
-/// The number is the version of what is in it.
+/// The suffix is the version of the directory's format.
 const FOLDER: &str = "/run/plinth/agents/started.1";
-/// Of the name of a file.
+/// Longer file names are split into several path components.
 const PIECE_BYTES: usize = 200;
 
-/// That of one instance.
+/// The marker file of one instance.
 pub struct Started(PathBuf);
 
 impl Started {
-    /// Of the instance that `call` is for.
+    /// The marker for the instance that `call` addresses.
     pub fn of(root: &Root, call: &Call) -> Started {
         let (mut path, mut piece) = (root.join(FOLDER), String::new());
         for byte in instance(call).bytes() {
@@ -32,12 +33,12 @@ impl Started {
         Started(path.join(piece))
     }
 
-    /// Whether it was started, and not stopped since.
+    /// Whether the instance was started and has not been stopped since.
     pub fn is(&self) -> bool {
         self.0.exists()
     }
 
-    /// From now on it is, or is not.
+    /// Marks the instance as started or stopped.
     pub fn set(&self, is: bool) -> Done<()> {
         let done = match (is, self.is()) {
             (true, false) => self.make(),

@@ -1,4 +1,4 @@
-//! What an agent's program finds around it, and how its end is read.
+//! Sets up the environment of an agent program, and interprets its exit status.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -17,14 +17,15 @@ use crate::kind::OCF_ROOT;
 use crate::parameters::{Done, error, instance};
 use crate::process::{self, Ended, Work};
 
-/// Where agents find pacemaker's commands, and a `dmsetup` that knows Plinth's volumes: ours, also on a machine that has its own.
+/// The directory in which agents find Plinth's versions of the Pacemaker commands, and a `dmsetup` that knows Plinth's volumes.
+/// They take precedence over the host's own.
 const COMMANDS: &str = "/run/plinth/agents/bin";
 const LINKED: &[&str] = &["crm_attribute", "crm_master", "crm_mon", "crm_node", "dmsetup"];
 const SCRATCH: &str = "/run/resource-agents";
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// That of pacemaker 2.1.5. Agents choose their commands by it.
+/// The feature set of Pacemaker 2.1.5. Agents use it to choose their commands.
 const FEATURE_SET: &str = "3.16.2";
-/// How variables begin that were meant for the daemon alone.
+/// Prefixes of environment variables that are meant only for the daemon.
 const OWN: &[&str] = &[
     "OCF_",
     "NOTIFY_SOCKET",
@@ -35,18 +36,18 @@ const OWN: &[&str] = &[
     "PLINTH_BACKGROUND",
 ];
 const REASON: &str = "ocf-exit-reason:";
-/// Of what one call has said.
+/// The maximum number of output lines that are logged per call.
 const LOGGED_LINES: usize = 20;
 const LOGGED_CHARS: usize = 400;
 
 pub struct Surroundings {
     pub root: Root,
-    /// Its name, which an upgrade gives to another file.
+    /// The path of the daemon's executable. After an upgrade, it names a different file.
     program: io::Result<PathBuf>,
     is_prepared: Mutex<bool>,
 }
 
-/// The end of a program that has ended by itself.
+/// The result of a program that exited normally.
 pub struct Exit {
     pub code: i32,
     pub out: String,
@@ -55,12 +56,12 @@ pub struct Exit {
 
 impl Surroundings {
     pub fn new(root: &Root) -> Surroundings {
-        // Agents work in `/`.
+        // Agents run in `/`, so the path must be absolute.
         let root = std::path::absolute(root.dir()).map_or_else(|_| root.clone(), Root::new);
         Surroundings { root, program: env::current_exe(), is_prepared: Mutex::new(false) }
     }
 
-    /// Makes the folders that OCF agents count on.
+    /// Creates the directories that OCF agents expect.
     pub fn prepare(&self) -> Done<()> {
         let mut is_prepared = self.is_prepared.lock().unwrap_or_else(PoisonError::into_inner);
         if *is_prepared {
@@ -72,7 +73,7 @@ impl Surroundings {
             fs::create_dir_all(&folder).map_err(|e| failed(&folder, e))?;
         }
         for link in LINKED.iter().map(|name| self.root.join(COMMANDS).join(name)) {
-            // Where an old one stays, making the new one says so.
+            // If the old link cannot be removed, creating the new one reports the error.
             let _ = fs::remove_file(&link);
             std::os::unix::fs::symlink(program, &link).map_err(|e| failed(&link, e))?;
         }
@@ -96,14 +97,14 @@ impl Surroundings {
         command
     }
 
-    /// A command of this very program.
+    /// Builds a command that runs a subcommand of this executable.
     pub fn own(&self, name: &str) -> Command {
         let mut command = self.command("/proc/self/exe");
         command.arg0("plinth").arg(name);
         command
     }
 
-    /// What an OCF agent is told also where it only describes itself.
+    /// Sets the variables that an OCF agent always receives, even for `meta-data`.
     pub fn tell_of_ocf(&self, command: &mut Command, agent: &str) {
         let mut words = agent.rsplit(':');
         command.env("OCF_RESOURCE_TYPE", words.next().unwrap_or_default());
@@ -163,12 +164,12 @@ impl Exit {
         self.err.lines().rev().find_map(|line| line.strip_prefix(REASON))
     }
 
-    /// The last thing that it has complained of, or else printed.
+    /// The last non-empty line of stderr, or else of stdout.
     pub fn last_words(&self) -> &str {
         self.out.lines().chain(self.err.lines()).rfind(|line| !line.trim().is_empty()).unwrap_or_default()
     }
 
-    /// With the agent's reason; a failure without one has its last words.
+    /// Builds the outcome with the agent's exit reason. A failure without a reason uses the last line of output.
     pub fn outcome(&self, call: &Call, code: Code) -> Outcome {
         let is_state =
             call.operation == Operation::Monitor && matches!(code, Code::NotRunning | Code::Promoted);

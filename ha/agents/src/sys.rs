@@ -1,9 +1,10 @@
-//! The calls for which there is no safe way.
+//! System calls that have no safe wrapper.
 
 #![allow(unsafe_code)]
 
-/// What the daemon has inherited, such as a lock of the script that started it, is not for services.
+/// Marks inherited descriptors close-on-exec, so that services do not inherit them. One example is a lock held by the script that
+/// started the daemon.
 pub fn keep_descriptors() {
-    // SAFETY: descriptors are only marked as not to be inherited; none is closed.
+    // SAFETY: this only marks descriptors as close-on-exec; it closes none.
     unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
 }

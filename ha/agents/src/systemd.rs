@@ -1,4 +1,4 @@
-//! Units of systemd. What counts is the state that a unit has come to, not what `systemctl start` or `stop` says.
+//! systemd units. The outcome depends on the state that a unit reaches, not on the result of `systemctl start` or `stop`.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use crate::parameters::{Done, error, is_probe, no_roles};
 use crate::scripts::{missing, remembering};
 use crate::surroundings::{Exit, Surroundings, exit_of};
 
-/// sd_booted(3)
+/// Exists if systemd is running; see sd_booted(3).
 const BOOTED: &str = "/run/systemd/system";
 const PAUSE: Duration = Duration::from_millis(100);
 pub const FOLDERS: &[&str] =
@@ -25,7 +25,7 @@ pub fn systemctl(root: &Root) -> Result<PathBuf, String> {
     found.ok_or_else(|| "systemd does not run on this node".to_owned())
 }
 
-/// What `systemctl show` has printed.
+/// The output of `systemctl show`.
 pub struct State(pub String);
 
 impl State {
@@ -75,7 +75,7 @@ impl Unit<'_> {
         exit_of(command.args(words).args(["--", self.name]), self.call, self.until)
     }
 
-    /// The state, once it is not on its way to another one.
+    /// Waits until the unit is not in a transition, and returns its state.
     fn settled(&self) -> Done<State> {
         loop {
             let exit = self.ask(&SHOW)?;
@@ -83,7 +83,7 @@ impl Unit<'_> {
             if exit.code != 0 || state.get("ActiveState").is_empty() {
                 return Err(error(format!("systemctl show {}: {}", self.name, exit.last_words())));
             }
-            // One that waits for its next try has failed.
+            // A unit that is waiting to be restarted has failed.
             if state.runs() || state.is_down() || state.get("SubState").starts_with("auto-restart") {
                 return Ok(state);
             }

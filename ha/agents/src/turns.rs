@@ -1,4 +1,4 @@
-//! One call at a time for each instance.
+//! Serializes the calls for each instance.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -10,7 +10,7 @@ pub struct Turns {
     given_back: Condvar,
 }
 
-/// Over when it is dropped.
+/// An instance's lock, which is released on drop.
 pub struct Turn(Arc<Turns>, String);
 
 impl Turns {

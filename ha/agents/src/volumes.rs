@@ -1,6 +1,6 @@
-//! Volume groups: rgmanager's `lvm`, and `ocf:plinth:LVM-activate`, by our own lvm commands.
+//! Volume groups: rgmanager's `lvm` and `ocf:plinth:LVM-activate`, implemented with Plinth's lvm commands.
 //!
-//! A start changes who owns a group and nothing else, and that only once all of its disks are there.
+//! The only metadata that a start changes is the group's owner, and it does so only if all of the group's disks are present.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use ha_manager::agent::{Call, Code, Outcome};
 use crate::parameters::{Done, error, flag, given, is_probe, meta, no_roles, required, wrong};
 use crate::surroundings::{Exit, Surroundings, exit_of};
 
-/// How other nodes are kept from a group.
+/// The mechanism that keeps other nodes from using a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Access {
     Lvmlockd,
@@ -26,13 +26,13 @@ const ACCESS: [(&str, Access); 4] = [
     ("tagging", Access::Tagging),
 ];
 
-/// What the disks say of a group.
+/// A group's on-disk properties.
 struct Group {
     access: Access,
     owner: String,
     tags: Vec<String>,
     is_partial: bool,
-    /// What lvm has warned of, which names the disks that are missing.
+    /// lvm's warnings, which name the missing disks.
     warnings: String,
 }
 
@@ -45,7 +45,7 @@ struct Volumes<'a> {
     is_rgmanagers: bool,
 }
 
-/// As lvm has names and tags: it is no option, and ends no quotes.
+/// Validates an LVM name or tag, so that it cannot be mistaken for an option or close a quoted string.
 fn name<'n>(what: &str, name: &'n str) -> Done<&'n str> {
     if name.starts_with('-') || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b"+_.-".contains(&b)) {
         return Err(wrong(format!("{what} is '{name}'; letters, digits and +_.- are right")));
@@ -73,7 +73,7 @@ pub fn run(around: &Surroundings, call: &Call, until: Instant) -> Done {
     };
     match (call.operation, read()) {
         (Operation::Promote | Operation::Demote, _) => return Ok(no_roles(call)),
-        // What has no name was never started.
+        // A resource without a valid name can never have been started.
         (Operation::Stop, Err(_)) => {}
         (_, Err(why)) => return Err(why),
         (Operation::Start, Ok(volumes)) => volumes.start()?,
@@ -101,7 +101,7 @@ impl Volumes<'_> {
         Err(error(format!("{command}: {}", said.collect::<Vec<_>>().join(" "))))
     }
 
-    /// No disk is asked: that of a group that is elsewhere may not answer.
+    /// Reads no disk, because the disks of a group that is active elsewhere may not respond.
     fn is_active(&self) -> Done<bool> {
         let volume = self.volume.map(|volume| format!(" && lv_name={volume}")).unwrap_or_default();
         let select = format!("vg_name={}{volume}", self.group);
@@ -110,7 +110,7 @@ impl Volumes<'_> {
             self.call,
             self.until,
         )?;
-        // All other failures are those of the machine's own dmsetup, which is asked once the daemon has no such volume.
+        // All other failures come from the host's own dmsetup, which runs if the daemon has no such volume.
         if exit.err.contains("nobody knows what is active") {
             return Err(error(exit.last_words()));
         }
@@ -141,7 +141,7 @@ impl Volumes<'_> {
         })
     }
 
-    /// rgmanager's agent goes by the group.
+    /// Checks that `vg_access_mode` matches the group. rgmanager's agent takes the mode from the group instead.
     fn check_access(&self, group: &Group) -> Done<()> {
         if self.is_rgmanagers {
             return Ok(());
@@ -157,7 +157,7 @@ impl Volumes<'_> {
         Ok(())
     }
 
-    /// rgmanager's is the node's name.
+    /// The ownership tag. rgmanager uses the node's name.
     fn tag(&self) -> Done<&str> {
         match self.is_rgmanagers {
             true => name(
@@ -168,7 +168,8 @@ impl Volumes<'_> {
         }
     }
 
-    /// The command that tags, what it tags, and the tags that this has: rgmanager tags a single volume itself.
+    /// Returns the tagging command, the object to tag, and its current tags. For a single volume, rgmanager tags the volume
+    /// instead of the group.
     fn tagged(&self, group: &Group) -> Done<(&'static str, String, Vec<String>)> {
         if self.is_rgmanagers && self.volume.is_some() {
             let tags = self.lvm("lvs", &["--noheadings", "-o", "lv_tags", &self.path()])?.out;
@@ -230,7 +231,7 @@ impl Volumes<'_> {
         }
         let (path, list) = (self.path(), format!("activation{{volume_list=[\"@{}\"]}}", self.tag()?));
         let mut change = match (group.access, is_shared) {
-            // With -asy it would be activated on all nodes, also on those that the clone does not run on.
+            // -asy would activate it on all nodes, including those that do not run the clone.
             (Access::Clvmd, true) => vec!["-aly"],
             (Access::Lvmlockd, true) => vec!["-asy"],
             (Access::Clvmd | Access::Lvmlockd, false) => vec!["-aey"],
@@ -261,7 +262,7 @@ impl Volumes<'_> {
         if self.is_active()? {
             return Err(done.err().unwrap_or_else(|| error(format!("{} is still active", self.path()))));
         }
-        // The next start takes a tag that stays, and disks that are lost must not have the node fenced.
+        // Only warn: the next start takes over a leftover tag, and lost disks must not get the node fenced.
         if let Err(failed) = self.give_tag_up() {
             tracing::warn!("{} may have kept its tag: {}", self.path(), failed.reason);
         }

@@ -1,4 +1,4 @@
-//! Questions to plinthd.
+//! Requests to plinthd.
 
 use std::io::ErrorKind;
 
@@ -8,27 +8,27 @@ use ha_node::api::{Cluster, FenceDomain, NOT_JOINED};
 use serde::Serialize;
 use tool::{QUICK, SLOW, ask};
 
-/// Asks something that answers `{}`.
+/// Sends a request whose reply is `{}`.
 pub fn order(root: &Root, op: &str, body: &impl Serialize) -> Result<(), CallError> {
     ask::<serde_json::Value>(root, op, body, SLOW).map(drop)
 }
 
-/// `cluster.status`, which members of the group `plinth` may ask too.
+/// Requests `cluster.status`, which is also open to members of the group `plinth`.
 pub fn cluster(root: &Root) -> Result<Cluster, CallError> {
     tool::view(root, "cluster.status")
 }
 
-/// `fence.status`
+/// Requests `fence.status`.
 pub fn fencing(root: &Root) -> Result<FenceDomain, CallError> {
     ask(root, "fence.status", &serde_json::json!({}), QUICK)
 }
 
-/// The daemon is in no cluster, or has no part that could be.
+/// Whether the failure means that the daemon is not in a cluster, or has no cluster engine.
 fn is_elsewhere(kind: &str) -> bool {
     kind == NOT_JOINED || kind == Failure::UNKNOWN_OP
 }
 
-/// Nobody is there who belongs to a cluster: no plinthd, or one that is in none.
+/// Whether this host has no cluster member: plinthd is not running, or is not in a cluster.
 pub fn is_absent(e: &CallError) -> bool {
     match e {
         CallError::NoDaemon { source, .. } => source.kind() != ErrorKind::PermissionDenied,
@@ -37,14 +37,14 @@ pub fn is_absent(e: &CallError) -> bool {
     }
 }
 
-/// Why there is no cluster to talk to, as perror(3) says it.
+/// Explains why the cluster is unreachable, in the wording of perror(3).
 pub fn system_text(e: &CallError) -> String {
     match e {
         CallError::NoDaemon { source, .. } => {
             let text = source.to_string();
             text.split(" (os error").next().unwrap_or_default().to_owned()
         }
-        // cman's socket is not there then.
+        // In this case, cman's socket would not exist.
         CallError::Refused(failure) if is_elsewhere(&failure.kind) => "No such file or directory".into(),
         other => other.to_string(),
     }

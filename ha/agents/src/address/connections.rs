@@ -1,4 +1,5 @@
-//! The TCP connections of an address, by sock_diag(7). The kernel keeps them when the address goes, and their other ends would wait.
+//! Resets the TCP connections of an address through sock_diag(7). The kernel keeps them after the address is removed, so their
+//! peers would hang.
 
 use std::io;
 use std::net::IpAddr;
@@ -8,18 +9,18 @@ use netlink::{Protocol, Socket};
 
 const BY_FAMILY: u16 = 20;
 const DESTROY: u16 = 21;
-/// struct inet_diag_sockid, in struct inet_diag_msg; and its own address in it.
+/// The position of `struct inet_diag_sockid` in `struct inet_diag_msg`, and the offset of the source address in the former.
 const ID: std::ops::Range<usize> = 4..52;
 const SOURCE_AT: usize = 4;
-/// A bit for each state of TCP but CLOSE and LISTEN: a server that is bound to the address stays.
+/// One bit for each TCP state except CLOSE and LISTEN, so that a server bound to the address keeps its socket.
 const STATES: u32 = 0x1fff & !(1 << 7 | 1 << 10);
 
-/// struct inet_diag_req_v2
+/// Builds a `struct inet_diag_req_v2`.
 fn request(family: i32, id: &[u8]) -> Vec<u8> {
     [&[family as u8, libc::IPPROTO_TCP as u8, 0, 0], &STATES.to_ne_bytes(), id].concat()
 }
 
-/// Both ends see a reset; the other one only while the address is there.
+/// Resets all connections of `ip`. Both ends see the reset, but the peer sees it only while the address is still configured.
 pub fn reset(ip: IpAddr) -> io::Result<()> {
     let socket = Socket::open(Protocol::Sockets)?;
     let forms = match ip {
@@ -32,7 +33,7 @@ pub fn reset(ip: IpAddr) -> io::Result<()> {
             all.iter().filter_map(|found| found.body.get(ID)).filter(|id| id[SOURCE_AT..].starts_with(&own))
         {
             match socket.ask(DESTROY, 0, &request(family, id)) {
-                // It has ended meanwhile; older kernels do not end what is in TIME-WAIT.
+                // The connection has closed since the dump. Also, older kernels cannot destroy sockets in TIME-WAIT.
                 Err(e) if matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ESTALE)) => {}
                 Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) && is_over(&all, id) => {}
                 done => drop(done?),
@@ -42,7 +43,7 @@ pub fn reset(ip: IpAddr) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether it has no file any more: its inode is the last field of struct inet_diag_msg.
+/// Whether the socket no longer has a file: its inode, the last field of `struct inet_diag_msg`, is 0.
 fn is_over(all: &[netlink::Message], id: &[u8]) -> bool {
     all.iter().any(|found| found.body.get(ID) == Some(id) && found.body.get(68..72) == Some(&[0; 4]))
 }

@@ -1,4 +1,4 @@
-//! The addresses that this node has for its services: their leases, and when each is announced.
+//! The service addresses that this node holds, with their leases and announcement schedules.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,21 +9,21 @@ use interfaces::{Address, Announcer, FOREVER, Kernel, Link};
 
 use super::wanted::Wanted;
 
-/// The kernel looks once a second, so it may be a second more.
+/// The kernel checks for expiry once a second, so an address may last one second longer.
 const LEASE_S: u32 = 3;
-/// Every renewal is news to all programs that watch addresses.
+/// The interval between renewals. Each renewal sends an event to every program that watches addresses.
 const RENEWAL: Duration = Duration::from_millis(400);
 const NOW_AND_THEN: Duration = Duration::from_secs(30);
-/// What is due so soon is not left for the next round.
+/// An announcement that is due within this time is sent now instead of in the next round.
 const EARLY: Duration = Duration::from_millis(50);
 
 struct One {
     wanted: Wanted,
     link: u32,
     renewed: Instant,
-    /// Of the link, when it last carried.
+    /// The link's carrier change count at the last check, or `None` if it had no carrier then.
     carrier_changes: Option<u32>,
-    /// The next one last.
+    /// When announcements are due, in reverse order: the next one is last.
     due: Vec<Instant>,
     has_complained: bool,
 }
@@ -92,7 +92,7 @@ impl Held {
         self.all.contains_key(&ip)
     }
 
-    /// One that was found is not announced at once: another node may have it as well.
+    /// Tracks an address that was already configured. It is not announced immediately, because another node may also have it.
     pub fn adopt(&mut self, wanted: Wanted, link: &Link) {
         let now = Instant::now();
         let (carrier_changes, due) = (link.carries.then_some(link.carrier_changes), vec![now + NOW_AND_THEN]);
@@ -117,7 +117,8 @@ impl Held {
         self.all.values_mut().for_each(One::begin_anew);
     }
 
-    /// Renews and announces, while `may` holds. What is gone is never put back: its service may be elsewhere by now.
+    /// Renews and announces the addresses while `may` returns true. A missing address is never added again, because its service
+    /// may have moved.
     pub fn tend(&mut self, may: impl Fn() -> bool) -> io::Result<()> {
         if self.all.is_empty() {
             return Ok(());
@@ -141,7 +142,7 @@ impl Held {
                     failed => done = failed,
                 }
             }
-            // An interface that has just gone has taken the address along.
+            // If the interface has just been removed, the address was removed with it.
             if let (Ok(link), true) = (links.entry(one.link).or_insert_with(|| kernel.link(one.link)), may())
             {
                 one.announce_if_due(link, &mut self.announcer);

@@ -1,7 +1,7 @@
-//! Virtual addresses: rgmanager's `ip`, and `ocf:plinth:IPaddr2`.
+//! Virtual addresses: rgmanager's `ip` and `ocf:plinth:IPaddr2`.
 //!
-//! A thread tends them, since the kernel may keep who asks for interfaces waiting. It has no clock of its own: a node that may not act
-//! does not wake it, and so neither renews nor announces.
+//! A separate thread renews and announces them, because interface queries can block in the kernel. The thread has no timer. A
+//! node without a valid cluster lease does not wake it, and so neither renews nor announces addresses.
 
 mod connections;
 mod held;
@@ -23,14 +23,14 @@ use self::held::Held;
 use self::wanted::Wanted;
 use crate::parameters::{Done, error, given, is_probe, no_roles, wrong};
 
-/// For how long the word that the node may act is good.
+/// How long a confirmation of the node's cluster lease remains valid.
 const WORD: Duration = Duration::from_secs(1);
 /// IFNAMSIZ, without the zero.
 const LABEL_BYTES_MAX: usize = 15;
 
 #[derive(Default)]
 struct Shared {
-    /// Also held while addresses are changed: a renewal must not follow a removal.
+    /// This lock is also held while addresses are changed, because a renewal must not follow a removal.
     held: Mutex<Held>,
     is_healed: AtomicBool,
 }
@@ -38,7 +38,7 @@ struct Shared {
 #[derive(Default)]
 pub struct Addresses {
     shared: Arc<Shared>,
-    /// The way to the thread, which comes with the first address.
+    /// The channel to the renewal thread, which starts with the first address.
     tender: OnceLock<SyncSender<Instant>>,
 }
 
@@ -58,7 +58,7 @@ impl Shared {
 
 impl Addresses {
     pub fn renew(&self) {
-        // Where it is behind, a round is waiting for it already.
+        // If the channel is full, the thread is behind and already has a round queued.
         let _ = self.tender.get().map(|tender| tender.try_send(Instant::now()));
     }
 
@@ -70,14 +70,14 @@ impl Addresses {
         match call.operation {
             Operation::Start => self.start(Wanted::of(call)?),
             Operation::Monitor => self.monitor(Wanted::of(call)?, is_probe(call)),
-            // What is no address was never started.
+            // An invalid address can never have been started.
             Operation::Stop => wanted::address(call)
                 .map_or(Ok(Outcome::of(Code::Ok)), |(ip, _)| self.stop(ip, given(call, "nic"))),
             Operation::Promote | Operation::Demote => Ok(no_roles(call)),
         }
     }
 
-    /// To be called under the lock.
+    /// Starts the renewal thread if it is not running. The caller must hold the `held` lock.
     fn have_tender(&self) -> Done<()> {
         if self.tender.get().is_none() {
             let ((tell, told), shared) = (sync_channel(1), self.shared.clone());
@@ -98,7 +98,7 @@ impl Addresses {
 
     fn start(&self, wanted: Wanted) -> Done {
         let ip = wanted.ip;
-        // Of an earlier stay that ended with its lease: the other ends have long given them up.
+        // Reset connections left from an earlier run that ended when its lease expired. Their peers abandoned them long ago.
         if Seen::now()?.of(ip, None).next().is_none() {
             reset(ip);
         }
@@ -145,7 +145,7 @@ impl Addresses {
         held.forget(ip);
         let seen = Seen::now()?;
         for (address, link) in seen.of(ip, nic) {
-            // One that was found, and not started, may be the first of its subnet.
+            // An address that was found rather than started may be the primary address of its subnet.
             if ip.is_ipv4()
                 && seen.has_subnet(address)
                 && let Err(failed) = keep_others(link)
@@ -156,7 +156,7 @@ impl Addresses {
             removed.map_err(|e| error(format!("{ip} cannot be removed from {}: {e}", link.name)))?;
         }
         drop(held);
-        // Who came in between; unless another interface has the address, too.
+        // Reset connections that arrived since the first reset, unless another interface also has the address.
         if seen.of(ip, None).count() == seen.of(ip, nic).count() {
             reset(ip);
         }
@@ -164,7 +164,7 @@ impl Addresses {
     }
 }
 
-/// A kernel may be built without it, which is no reason to fence its node.
+/// Resets the connections of `ip`. A failure is only logged: a kernel may lack the feature, which is no reason to fence the node.
 fn reset(ip: IpAddr) {
     if let Err(e) = connections::reset(ip) {
         tracing::warn!("the connections of {ip} cannot be reset (CONFIG_INET_DIAG_DESTROY): {e}");
@@ -179,7 +179,7 @@ fn carrier(wanted: &Wanted, link: &Link) -> Done<()> {
     }
 }
 
-/// The first IPv4 address of a subnet would take all later ones along when it goes.
+/// Enables `promote_secondaries`. Otherwise, removing the first IPv4 address of a subnet would also remove all later ones.
 fn keep_others(link: &Link) -> Done<()> {
     let path = format!("/proc/sys/net/ipv4/conf/{}/promote_secondaries", link.name);
     if std::fs::read(&path).is_ok_and(|value| value == b"1\n") {
@@ -188,7 +188,7 @@ fn keep_others(link: &Link) -> Done<()> {
     std::fs::write(&path, "1").map_err(|e| error(format!("{path}: {e}")))
 }
 
-/// What the machine has.
+/// A snapshot of the host's interfaces and addresses.
 struct Seen {
     kernel: Kernel,
     links: Vec<Link>,
@@ -220,13 +220,13 @@ impl Seen {
         self.on(nic).filter(move |(address, _)| address.ip == ip)
     }
 
-    /// Whether its interface has another address of the same subnet.
+    /// Whether the interface of `new` has another address in the same subnet.
     fn has_subnet(&self, new: &Address) -> bool {
         let is_beside = |old: &&Address| old.link == new.link && old.prefix == new.prefix && old.ip != new.ip;
         self.addresses.iter().filter(is_beside).any(|old| old.covers(new.ip))
     }
 
-    /// Where a new address goes: beside the one whose subnet fits best.
+    /// Chooses the interface for a new address: the one with the best matching subnet.
     fn place(&self, wanted: &Wanted) -> Done<(Address, &Link)> {
         let (ip, nic) = (wanted.ip, wanted.nic.as_deref());
         let fitting = self
@@ -260,7 +260,7 @@ impl Seen {
         }
         let mut address =
             Address { link: link.index, ip, prefix, brings_route: wanted.brings_route, broadcast, label };
-        // IPv6 has one route for a subnet, which would get the lifetime of this address.
+        // IPv6 has a single route per subnet, which would inherit this address's lifetime.
         address.brings_route &= !(ip.is_ipv6() && wanted.is_leased && self.has_subnet(&address));
         Ok((address, link))
     }

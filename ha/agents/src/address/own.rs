@@ -1,23 +1,23 @@
-//! What an address is to this machine, for who wants to know before a service has it.
+//! Relates an address to this host's interfaces, for checks that run before a service holds the address.
 
 use std::io;
 use std::net::IpAddr;
 
 use interfaces::Kernel;
 
-/// Where an address is, as this machine's interfaces say.
+/// How an address relates to this host's interfaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Whereabouts {
-    /// One of them has it.
+    /// An interface has the address.
     Own,
-    /// It is in the subnet of one.
+    /// The address is in the subnet of an interface.
     Near,
-    /// Neither.
+    /// The address is in no interface's subnet.
     Far,
 }
 
 impl Whereabouts {
-    /// Asks the kernel.
+    /// Classifies `ip` by querying the kernel.
     pub fn of(ip: IpAddr) -> io::Result<Whereabouts> {
         let all = Kernel::open()?.addresses()?;
         Ok(if ip.is_loopback() || all.iter().any(|own| own.ip == ip) {

@@ -1,4 +1,4 @@
-//! The parameters of an address, in the words of IPaddr2 or of rgmanager's `ip`.
+//! Parses the parameters of an address, as named by IPaddr2 or by rgmanager's `ip`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use interfaces::bits;
 
 use crate::parameters::{Done, flag, given, meta, number, required, wrong};
 
-/// Of IPaddr2, for what is not done here.
+/// IPaddr2 parameters for features that are not implemented.
 const REFUSED: &[&str] = &["lvs_support", "lvs_ipv6_addrlabel", "mac", "network_namespace", "run_arping"];
 const FIRST_MAX: u32 = 100;
 
@@ -17,7 +17,7 @@ pub struct Wanted {
     pub ip: IpAddr,
     pub prefix: Option<u8>,
     pub nic: Option<String>,
-    /// Chosen where several interfaces are in the subnet.
+    /// The preferred interface if several are in the subnet.
     pub better_nic: Option<String>,
     pub broadcast: Option<Ipv4Addr>,
     pub label: Option<String>,
@@ -25,11 +25,11 @@ pub struct Wanted {
     pub needs_carrier: bool,
     pub brings_route: bool,
     pub preferred_s: u32,
-    /// When it is announced, from its start on; sorted.
+    /// When to announce the address, relative to its start, in ascending order.
     pub announcements: Vec<Duration>,
 }
 
-/// With the prefix that is written behind it. A stop needs no more than this.
+/// Parses the address and the prefix that follows it. A stop needs no other parameters.
 pub fn address(call: &Call) -> Done<(IpAddr, Option<&str>)> {
     let name = if call.agent == "ip" { "address" } else { "ip" };
     let text = required(call, name)?;
