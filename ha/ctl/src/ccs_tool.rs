@@ -1,7 +1,7 @@
-//! `ccs_tool`: changes cluster.conf, and gives it to the cluster.
+//! `ccs_tool`: edits cluster.conf and distributes it to the cluster.
 //!
-//! A change is made to the file alone, under a lock on its folder; `update` makes the cluster go by it while it runs. The file before the last
-//! change stays beside it as `cluster.conf.old`.
+//! An edit changes only the file, under a lock on its directory. `update` applies the file to the running cluster. The previous
+//! version is saved as `cluster.conf.old`.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -18,18 +18,18 @@ use tool::{SLOW, Terminal};
 use crate::ask::{cluster, is_absent};
 use crate::check::examine;
 
-/// The cluster's configuration, below the root.
+/// The path of the cluster configuration, relative to the configuration root.
 pub const CONFIG: &str = "/etc/cluster/cluster.conf";
-/// It has the passwords of fence devices in it.
+/// Not world-readable, because the file contains fence device passwords.
 const MODE: u32 = 0o640;
 
-/// Why nothing more is done.
+/// Why a command failed.
 enum Stop {
-    /// The command's own usage.
+    /// Print the subcommand's usage.
     Usage,
-    /// The tool's last words.
+    /// Print an error message, prefixed with the tool's name.
     Die(String),
-    /// The same, without the tool's name before them.
+    /// Print an error message without the prefix.
     Say(String),
 }
 
@@ -39,7 +39,7 @@ impl From<EditError> for Stop {
     }
 }
 
-/// What came with the command.
+/// A subcommand's parsed arguments.
 struct Given {
     line: tool::Given,
     config: PathBuf,
@@ -56,7 +56,7 @@ impl Given {
         self.line.operands.get(at).map(String::as_str).ok_or(Stop::Usage)
     }
 
-    /// `option=value` words from there on.
+    /// Parses the operands from index `from` on as `option=value` pairs.
     fn parameters(&self, from: usize) -> Result<Parameters, Stop> {
         Ok(ha_conf::options(self.line.operands.iter().skip(from).map(String::as_str))?)
     }
@@ -209,7 +209,7 @@ Commands:
 
 ";
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let rest: Vec<&String> = args.iter().skip(1).skip_while(|a| *a == "-verbose").collect();
     let name = match rest.first().map(|a| a.as_str()) {
@@ -250,7 +250,7 @@ fn given(args: &[String], command: &Command, t: &mut Terminal<'_>) -> Result<Giv
     let mut line = tool::Given { operands: parsed.operands, ..tool::Given::default() };
     for item in parsed.items {
         match item {
-            // Long options are there where their letter is.
+            // A subcommand accepts a long option only if it accepts the matching short option.
             Item::Option(letter, value) if letter == JSON || command.short.contains(letter) => {
                 line.options.push((letter, value.unwrap_or_default()));
             }
@@ -269,7 +269,7 @@ fn given(args: &[String], command: &Command, t: &mut Terminal<'_>) -> Result<Giv
     Ok(Given { line, config, output })
 }
 
-/// The text of a configuration.
+/// Reads the text of a configuration file.
 pub fn read(path: &Path) -> Result<String, String> {
     let say = |e: std::io::Error| format!("{}: {e}", path.display());
     let mut bytes = Vec::new();
@@ -297,7 +297,7 @@ fn said(given: &Given, e: &EditError) -> Stop {
     Stop::Die(e.said(&given.config.display().to_string()))
 }
 
-/// Nobody else of these commands changes files in the folder until this is dropped.
+/// Locks the directory of `path`, so that no other configuration command changes files in it until the result is dropped.
 pub fn lock(path: &Path) -> Result<File, String> {
     let dir = path.parent().filter(|d| !d.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let locked = File::open(dir)
@@ -309,7 +309,7 @@ fn replace(path: &Path, text: &str) -> Result<(), Stop> {
     supersede(path, text).map_err(Stop::Die)
 }
 
-/// Puts `text` in the place of the file at `path`, which stays as `<path>.old`.
+/// Replaces the file at `path` with `text`, and saves the previous version as `<path>.old`.
 pub fn supersede(path: &Path, text: &str) -> Result<(), String> {
     let mut old = path.as_os_str().to_owned();
     old.push(".old");
@@ -322,7 +322,7 @@ pub fn supersede(path: &Path, text: &str) -> Result<(), String> {
         .map_err(|e| format!("Error writing new config file {}: {e}", path.display()))
 }
 
-/// Reads the file, changes it, and puts it where it is wanted.
+/// Reads the file, applies `change`, and writes the result to the requested output.
 fn edit(
     given: &Given,
     t: &mut Terminal<'_>,
@@ -342,7 +342,7 @@ fn edit(
     Ok(())
 }
 
-/// A cluster that runs does not look at the file.
+/// Reminds the user to run `update`, because a running cluster does not reread the file.
 fn remind(given: &Given, t: &mut Terminal<'_>) {
     if given.config == t.root.join(CONFIG)
         && let Ok(cluster) = cluster(&t.root)
@@ -364,14 +364,14 @@ fn create(given: &Given, _: &mut Terminal<'_>) -> Result<(), Stop> {
     install(&given.config, &ha_conf::create(&skeleton)?).map_err(Stop::Die)
 }
 
-/// The folder that `path` is in.
+/// Creates the parent directory of `path`.
 fn make_folder(path: &Path) -> Result<(), String> {
     let Some(dir) = path.parent().filter(|d| !d.as_os_str().is_empty()) else { return Ok(()) };
     let made = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(dir);
     made.map_err(|e| format!("{}: {e}", path.display()))
 }
 
-/// Puts a first configuration at `path`. One that is there is an error.
+/// Writes an initial configuration to `path`. Fails if the file exists.
 pub fn install(path: &Path, text: &str) -> Result<(), String> {
     let say = |e: std::io::Error| format!("{}: {e}", path.display());
     make_folder(path)?;
@@ -453,7 +453,7 @@ fn update(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
             Ok(())
         }
         Err(e) if is_absent(&e) => update_alone(&installed, &path, &text, t),
-        // What is wrong with the file is told in ccs_tool's own words already.
+        // These messages already describe the file's problem in ccs_tool's wording.
         Err(CallError::Refused(f)) if matches!(&*f.kind, "not_newer" | "other_cluster" | "invalid") => {
             Err(Stop::Say(f.message))
         }
@@ -461,14 +461,14 @@ fn update(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
     }
 }
 
-/// Every member has it.
+/// Reports that every member has the new configuration.
 pub fn tell(done: &Configured, t: &mut Terminal<'_>) {
     let Configured { from, to, later } = done;
     t.print(&format!("Config file updated from version {from} to {to}\n\nUpdate complete.\n"));
     later.iter().for_each(|line| t.complain(&format!("Note: {line}\n")));
 }
 
-/// No cluster runs here: the file is checked as the cluster would, and is this node's from now on.
+/// Handles `update` when no cluster runs on this node: checks the file as the cluster would, and installs it locally.
 fn update_alone(installed: &Path, path: &Path, text: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let alone = "no cluster runs on this node: the other nodes need the file as well, before they start";
     make_folder(installed).map_err(Stop::Die)?;

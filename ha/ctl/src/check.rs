@@ -1,5 +1,5 @@
-//! What is wrong with a cluster.conf, and what can never fence by it: `plinth cluster check`, RHCS's `ccs_config_validate`, and
-//! what `ccs_tool update` says before it gives a file to the cluster.
+//! Checks a cluster.conf for errors and for fencing setups that can never work. Used by `plinth cluster check`, by RHCS's
+//! `ccs_config_validate`, and by `ccs_tool update` before it distributes a file.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,17 +14,17 @@ use tool::{Given, Stop, Terminal};
 use crate::ccs_tool::{CONFIG, read};
 use crate::cluster::DEGRADED;
 
-/// A file that is in order.
+/// A valid configuration file, with its notes and warnings.
 pub struct Examined {
-    /// What it says.
+    /// The parsed configuration.
     pub conf: ClusterConf,
-    /// What has no effect, or another one.
+    /// Settings that have no effect, or a different effect than expected.
     pub notes: Vec<Problem>,
-    /// What can never fence.
+    /// Fencing settings that can never work.
     pub warnings: Vec<Problem>,
 }
 
-/// Reads `text`, and asks the fence agents of this machine about it; all of its problems, where there are any.
+/// Parses `text` and checks it against this host's fence agents. If it is invalid, returns all of its problems.
 pub fn examine(text: &str) -> Result<Examined, Vec<Problem>> {
     let ha_conf::Reading { conf, notes, mut warnings } = ha_conf::read(text)?;
     warnings.extend(check_agents(text));
@@ -33,7 +33,7 @@ pub fn examine(text: &str) -> Result<Examined, Vec<Problem>> {
 }
 
 impl Examined {
-    /// Says what is to be known of the file at `path`, in its order.
+    /// Prints the notes and warnings for the file at `path`, in file order.
     pub fn tell(&self, path: &Path, t: &mut Terminal<'_>) {
         let mut all: Vec<&Problem> = self.notes.iter().chain(&self.warnings).collect();
         all.sort();
@@ -41,7 +41,7 @@ impl Examined {
     }
 }
 
-/// `plinth cluster check`; the exit code.
+/// Runs `plinth cluster check` and returns its exit code.
 pub fn run(file: Option<PathBuf>, as_json: bool, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     let path = file.unwrap_or_else(|| t.root.join(CONFIG));
     let text = read(&path)?;
@@ -98,13 +98,13 @@ Validating XML configuraton files:
   -l configfile    The same
   -R version       Ensure that the config is newer than the specified version
 ";
-/// xmllint's exit code for a file that is not in order.
+/// xmllint's exit code for an invalid file.
 const INVALID: i32 = 3;
 /// The exit codes for an unusable command line or file, and for a version that is not newer.
 const UNUSABLE: i32 = 255;
 const OLD: i32 = 254;
 
-/// `ccs_config_validate`; the exit code.
+/// Runs `ccs_config_validate` and returns its exit code.
 pub fn validate(args: &[String], t: &mut Terminal<'_>) -> i32 {
     if args.get(1).is_some_and(|argument| argument == "--help") {
         t.print(USAGE);

@@ -1,4 +1,4 @@
-//! `clustat`: the members, whether they are enough, and the services.
+//! `clustat`: shows the members, the quorum state and the services.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -14,9 +14,9 @@ use crate::element::escape;
 use crate::groups::{self, Group};
 use crate::mon::Seen;
 
-/// Letters of a member's name that are shown: half of a terminal that is 80 wide.
+/// How many characters of a member's name are shown: half of an 80-column terminal.
 const NAME_WIDTH: usize = 40;
-/// The exit code where the member or the service is not known.
+/// The exit code for an unknown member or service.
 const UNKNOWN: i32 = 255;
 
 const USAGE: &str = "usage: clustat <options>
@@ -45,7 +45,7 @@ struct Options {
     only: Option<char>,
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let options = match read(args, t) {
         Ok(options) => options,
@@ -68,7 +68,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             None => {}
         }
         if options.every.is_some() {
-            // To the top left, and everything from there on away.
+            // Move the cursor to the top left and clear the screen.
             t.print("\x1b[H\x1b[J");
         }
         let code = show(&options, &cluster, t);
@@ -117,16 +117,16 @@ fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Options, i32> {
     Ok(options)
 }
 
-/// A line of the list.
+/// One line of the member list.
 struct Row<'a> {
     name: &'a str,
     id: u32,
     up: bool,
     local: bool,
-    /// It is there, and cluster.conf does not know it.
+    /// The node is known to the cluster but not listed in cluster.conf.
     estranged: bool,
     disk: bool,
-    /// It takes part in running services.
+    /// The node takes part in running services.
     manager: bool,
 }
 
@@ -151,11 +151,11 @@ fn disk(d: &QuorumDisk) -> Row<'_> {
 
 fn rows<'a>(c: &'a Cluster, seen: &Seen) -> Vec<Row<'a>> {
     let all = c.nodes.iter().map(|n| node(c, seen, n)).chain(c.disk.iter().map(disk));
-    // What is away and not in cluster.conf is nobody's concern.
+    // Omit nodes that are both offline and absent from cluster.conf.
     all.filter(|row| row.up || !row.estranged).collect()
 }
 
-/// None of them where the daemon runs none, or cannot say.
+/// Fetches the service status. The result is empty if the daemon runs no services or the request fails.
 fn services(t: &mut Terminal<'_>) -> Seen {
     Seen::call(&t.root).unwrap_or_else(|e| {
         if !ask::is_absent(&e) {
@@ -175,7 +175,7 @@ fn show(options: &Options, cluster: &Cluster, t: &mut Terminal<'_>) -> i32 {
     } else {
         Vec::from_iter(service.and_then(|name| seen.service(name)))
     };
-    // Without the others, a node knows only what runs on itself.
+    // Without a coordinator, a node knows only about the services that it runs itself.
     let is_known = |told: &&ServiceStatus| seen.status.coordinator.is_some() || !told.owners.is_empty();
     let told: Vec<&ServiceStatus> = told.into_iter().filter(is_known).collect();
     let groups: Vec<Group> = told.iter().map(|told| Group::of(&seen, told)).collect();
@@ -202,7 +202,7 @@ fn show(options: &Options, cluster: &Cluster, t: &mut Terminal<'_>) -> i32 {
         return code;
     }
     if whole {
-        // Not among the lines in which scripts look for the name of a service.
+        // Notices go to stderr, because scripts search stdout for service names.
         seen.notices().iter().for_each(|notice| t.complain(&format!("Notice: {notice}\n")));
         let now = time::ctime(time::now());
         t.print(&format!("Cluster Status for {} @ {now}\n", cluster.name));

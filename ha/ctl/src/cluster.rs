@@ -1,4 +1,4 @@
-//! `plinth cluster`: a first configuration, the state of the cluster at a glance, and why it is as it is.
+//! `plinth cluster`: creates an initial configuration, summarizes the cluster's state, and explains that state.
 
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -13,11 +13,11 @@ use crate::ask::{cluster, fencing, is_absent};
 use crate::ccs_tool::{self, CONFIG};
 use crate::{check, keygen};
 
-/// The exit code where the cluster is there, and something is not as it should be.
+/// The exit code if the cluster responds but has a problem.
 pub const DEGRADED: i32 = 3;
-/// The exit code where no cluster answers.
+/// The exit code if no cluster responds.
 const ABSENT: i32 = 20;
-/// A silent node is dead after so long in a new cluster. Files of RHCS without a `token` have 10 s.
+/// The token timeout of a new cluster, after which a silent node is declared dead. RHCS files without `token` use 10 s.
 const TOKEN_MS: u32 = 500;
 
 /// Makes a cluster, shows it, and says why it is as it is.
@@ -58,7 +58,7 @@ enum Command {
     },
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let arguments: Arguments = match arguments(args, t) {
         Ok(arguments) => arguments,
@@ -73,7 +73,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     t.end("plinth cluster", result)
 }
 
-/// What ends a command whose question came to nothing.
+/// Converts a failed request into the command's exit code and message.
 pub fn failed(e: &CallError) -> Stop {
     match e {
         CallError::Refused(_) if is_absent(e) => {
@@ -84,7 +84,7 @@ pub fn failed(e: &CallError) -> Stop {
     }
 }
 
-/// A first cluster.conf.
+/// Generates an initial cluster.conf.
 fn first(name: String, nodes: &[String], witness: Option<String>) -> Result<String, String> {
     let skeleton = Skeleton { name, ..Skeleton::default() };
     let mut text = ha_conf::create(&skeleton).map_err(|e| e.to_string())?;

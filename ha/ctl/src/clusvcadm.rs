@@ -1,4 +1,4 @@
-//! `clusvcadm`: enables, disables, moves and freezes services, and waits until it is known how that ended.
+//! `clusvcadm`: enables, disables, relocates and freezes services, and waits for the result.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::ask;
 
 use crate::mon::{self, Seen};
 
-/// Between two words of the daemon: agents may take as long as cluster.conf lets them.
+/// The timeout between two messages from the daemon. It is long because agents may take as long as cluster.conf allows.
 const PATIENCE: Duration = Duration::from_secs(24 * 3600);
 
 const USAGE: &str = "usage: clusvcadm [command]
@@ -42,7 +42,7 @@ Options:
   -v                     Show the version
 ";
 
-/// How it ended: rgmanager's exit code and words.
+/// A result, as rgmanager's exit code and message.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct End(i32, &'static str);
 
@@ -66,7 +66,7 @@ const REFUSALS: [(Refusal, End); 7] = [
     (Refusal::Pending, End(243, "Fencing operation pending; try again later")),
 ];
 
-/// The options that name a service, with what is said while they are carried out.
+/// The options that take a service name, each with its progress message.
 const ACTIONS: [(char, &str); 9] = [
     ('e', "trying to enable"),
     ('d', "disabling"),
@@ -79,13 +79,13 @@ const ACTIONS: [(char, &str); 9] = [
     ('c', "convalescing"),
 ];
 
-/// A call of the command.
+/// One invocation of the command.
 struct Call<'a, 't> {
     given: Given,
     t: &'a mut Terminal<'t>,
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     if args.iter().any(|a| a == "--help") {
         t.print(USAGE);
@@ -137,7 +137,7 @@ impl Call<'_, '_> {
         }
     }
 
-    /// Says `reasons`, or prints `all` with them as JSON.
+    /// Prints `reasons`, or with `--json` adds them to `all` and prints that. Returns the exit code.
     fn finish(&mut self, End(code, result): End, reasons: &[String], mut all: serde_json::Value) -> i32 {
         if self.given.has(JSON) {
             (all["code"], all["result"], all["reasons"]) = (code.into(), result.into(), reasons.into());
@@ -172,7 +172,7 @@ impl Call<'_, '_> {
         }
     }
 
-    /// The node that `-m` names: in full, by its beginning, or with a domain that cluster.conf leaves out.
+    /// Resolves `-m` to a node. It accepts the full name, a prefix, or the name with a domain that cluster.conf omits.
     fn member(&mut self, seen: &Seen) -> Result<Option<String>, i32> {
         let Some(name) = self.given.option('m').or(self.given.option('n')).map(str::to_owned) else {
             return Ok(None);
@@ -203,7 +203,7 @@ impl Call<'_, '_> {
             Err(code) => return code,
         };
         let name = match seen.service(given) {
-            // A member of a group is restarted alone.
+            // Restarting a member of a group restarts only that member.
             Some(_) if letter == 'R' && seen.rm.names.contains_key(given) => given.to_owned(),
             Some(service) => service.name.clone(),
             None if given.contains(':') => given.to_owned(),
@@ -276,7 +276,7 @@ impl Call<'_, '_> {
         }
     }
 
-    /// One of rgmanager's services is enabled where the command is typed, if it can run there.
+    /// Enables a service. An rgmanager service starts on the local node if it can run there.
     fn enable_here(&self, seen: &Seen, service: String) -> Result<Status, CallError> {
         if seen.rm.named(&service).is_some_and(|all| seen.rm.service_of(all.start).tree.is_some())
             && seen.service(&service).is_some_and(|told| told.owners.is_empty())
@@ -297,7 +297,7 @@ fn end_of(e: &CallError) -> End {
     REFUSALS.iter().find(|(refusal, _)| refusal.kind() == failure.kind).map_or(FAILURE, |(_, end)| *end)
 }
 
-/// Where it runs; a promotable clone, where it is promoted if it is anywhere.
+/// The nodes on which the service runs. For a promotable clone, only the nodes on which it is promoted, if there are any.
 fn places(seen: &Seen, name: &str) -> Vec<String> {
     let Some(service) = seen.service(name) else { return Vec::new() };
     let first = seen.rm.named(&service.name).map(|all| &seen.rm.resources[all.start].name);
@@ -310,7 +310,7 @@ fn places(seen: &Seen, name: &str) -> Vec<String> {
     if promoted.is_empty() { service.owners.clone() } else { promoted }
 }
 
-/// Whether the service is now as it was asked to be.
+/// Derives the result from whether the service has reached the requested state.
 fn judge(seen: &Seen, letter: char, name: &str, before: &[String]) -> End {
     let Some(service @ ServiceStatus { state, frozen, .. }) = seen.service(name) else { return NO_SERVICE };
     let (is_up, is_down) = (*state == ServiceState::Started, service.owners.is_empty());
@@ -330,7 +330,7 @@ fn judge(seen: &Seen, letter: char, name: &str, before: &[String]) -> End {
     }
 }
 
-/// What is known about why it is not.
+/// Collects the known reasons why the service is not in the requested state.
 fn reasons(seen: &Seen, name: &str) -> Vec<String> {
     let Some(service) = seen.service(name) else { return Vec::new() };
     let own = seen.rm.named(&service.name).map_or(&[][..], |all| &seen.rm.resources[all]);

@@ -1,4 +1,4 @@
-//! `crm_mon`: nodes and resources in pacemaker's layout, once or again and again.
+//! `crm_mon`: shows nodes and resources in Pacemaker's layout, once or continuously.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use tool::{Given, Stop, Terminal};
 
 use crate::mon::{self, Seen, Show};
 
-/// pacemaker's exit code for a wrong command line.
+/// Pacemaker's exit code for a usage error.
 const WRONG: i32 = 64;
-/// What `--output-as` stands for.
+/// The internal option letter of `--output-as`.
 const FORMAT: char = '\u{2}';
-/// What the long options stand for that are pacemaker's alone.
+/// The internal option letter of Pacemaker's long options that are not supported.
 const LACKING: char = '\u{3}';
 
 const USAGE: &str = "Usage: crm_mon [OPTION...]
@@ -64,7 +64,7 @@ enum Format {
     Json,
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let Some(given) = Given::read(args, &GRAMMAR, t) else {
         t.complain("crm_mon --help lists the options that there are\n");
@@ -111,14 +111,14 @@ fn monitor(given: &Given, request: &str, t: &mut Terminal<'_>) -> Result<(), Sto
     Ok(())
 }
 
-/// Until nobody reads any more; it outlasts the daemon.
+/// Refreshes the display until the output is closed. It keeps running if the daemon stops.
 fn watch(show: Show, pause: Duration, t: &mut Terminal<'_>) {
     loop {
         let text = match Seen::ask(&t.root) {
             Ok(seen) => mon::text(&seen, show),
             Err(stop) => format!("{stop}\nWaiting until the cluster is available on this node ...\n"),
         };
-        // To the top left, and everything from there on away.
+        // Move the cursor to the top left and clear the screen.
         if write!(t.out, "\x1b[H\x1b[J{text}").and_then(|()| t.out.flush()).is_err() {
             return;
         }

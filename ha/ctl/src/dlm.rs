@@ -1,4 +1,4 @@
-//! `plinth dlm`: the lock manager for people.
+//! `plinth dlm`: shows and explains the lock manager's state.
 
 use std::fmt::Write;
 
@@ -43,7 +43,7 @@ enum Command {
     },
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let arguments: Arguments = match arguments(args, t) {
         Ok(arguments) => arguments,
@@ -142,7 +142,7 @@ fn explained(space: &Explained, now: u64) -> String {
     format!("Lockspace {}:\n{lines}", plain(&space.lockspace))
 }
 
-/// Names are anybody's bytes.
+/// Replaces control characters, because names are arbitrary, untrusted bytes.
 fn plain(name: &str) -> String {
     name.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
@@ -154,7 +154,7 @@ fn who(party: &Party) -> String {
     format!("process {}{command} on node {}{lost}{orphan}", party.pid, party.node)
 }
 
-/// `3.5 s`, `12 min`, `5 h`
+/// Formats a duration, such as `3.5 s`, `12 min` or `5 h`.
 fn age(seconds: f64) -> String {
     match seconds {
         ..120.0 => format!("{seconds:.1} s"),
@@ -163,7 +163,7 @@ fn age(seconds: f64) -> String {
     }
 }
 
-/// In sentences.
+/// Describes a resource's holders and waiters in sentences.
 fn text(name: &str, why: &Why) -> String {
     let mut text = String::new();
     let name = plain(name);

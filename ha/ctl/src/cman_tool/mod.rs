@@ -9,11 +9,11 @@ use tool::{Given, Stop, Terminal};
 
 use crate::ask;
 
-/// The version of cman's interface whose outputs these are.
+/// The version of the cman interface whose output is imitated.
 const INTERFACE: &str = "6.2.0";
 const GRAMMAR: Grammar = Grammar::short("m:n:v:e:2p:c:r::i:N:t:o:k:F:C:VAPwfqah?XD::Sd::");
 
-/// What is to be done.
+/// The requested operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Operation {
     Join,
@@ -45,16 +45,16 @@ impl Operation {
     ];
 }
 
-/// The command line.
+/// The parsed command line.
 #[derive(Debug, Default)]
 struct Line {
     operation: Option<Operation>,
     nodes: Vec<String>,
     votes: Option<u32>,
     expected: Option<u32>,
-    /// `-r`; 0 where no version was given with it.
+    /// The value of `-r`, or 0 if `-r` was given without a version.
     version: Option<u32>,
-    /// `-d`, cman's mask of what it logs: 0 for nothing more than usual.
+    /// The value of `-d`: cman's debug mask. 0 selects normal logging.
     debug: Option<u32>,
     timeout: Option<u32>,
     format: Option<String>,
@@ -65,11 +65,11 @@ struct Line {
     remove: bool,
     force: bool,
     json: bool,
-    /// Options that change what cluster.conf says about this node.
+    /// Options that would override this node's settings in cluster.conf.
     overrides: Vec<char>,
 }
 
-/// What the tool says where there is no cluster to talk to.
+/// The error message if the cluster cannot be reached.
 fn unreachable(e: &CallError) -> Stop {
     match e {
         _ if ask::is_absent(e) => "Cannot open connection to cman, is it running ?".into(),
@@ -78,7 +78,7 @@ fn unreachable(e: &CallError) -> Stop {
     }
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let result = read(args, t).and_then(|line| match line.operation {
         Some(Operation::Status) => show::status(&line, t),
@@ -99,7 +99,7 @@ fn number(letter: char, text: &str) -> Result<u32, Stop> {
     text.parse().map_err(|_| format!("argument to {letter} ({text}) is not an integer").into())
 }
 
-/// All of the usage, or what it says about one operation.
+/// Returns the whole usage text, or the section for one operation.
 fn usage(operation: Option<Operation>) -> String {
     let named = Operation::ALL.iter().find(|(_, op)| Some(*op) == operation);
     let Some((name, _)) = named else { return USAGE.to_owned() };
@@ -137,7 +137,7 @@ fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Line, Stop> {
                 t.print(&format!("cman_tool (plinth {})\n", env!("CARGO_PKG_VERSION")));
                 return Err(Stop::said(0));
             }
-            // What they ask for is so: cluster.conf is always checked, and there are no openais services.
+            // These options need no action: cluster.conf is always validated, and there are no openais services.
             'A' | 'P' | 'D' | 'S' | 'd' => {}
             other => line.overrides.push(other),
         }
@@ -150,7 +150,7 @@ fn read(args: &[String], t: &mut Terminal<'_>) -> Result<Line, Stop> {
             Some((_, operation)) => line.operation = Some(*operation),
             None if word == "remove" => line.remove = true,
             None if word == "force" => line.force = true,
-            // As in `-r 36`: getopt leaves it over where an option may do without.
+            // Handles `-r 36`: getopt treats a separate word after an option with an optional argument as an operand.
             None if line.version == Some(0) && word.parse::<u32>().is_ok() => {
                 line.version = Some(number('r', &word)?);
             }

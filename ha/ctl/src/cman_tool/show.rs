@@ -1,4 +1,4 @@
-//! What cman_tool prints about the cluster.
+//! The cman_tool operations that show the cluster's state.
 
 use std::fmt::Write;
 
@@ -8,7 +8,7 @@ use tool::{Stop, Terminal, time};
 use super::{INTERFACE, Line, unreachable};
 use crate::{ask, fence_tool};
 
-/// `cman_tool status`
+/// Runs `cman_tool status`.
 pub fn status(line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let cluster = ask::cluster(&t.root).map_err(|e| unreachable(&e))?;
     if line.json {
@@ -35,7 +35,7 @@ fn status_text(c: &Cluster) -> String {
         (c.has_state, " HaveState"),
     ];
     let flags: String = flags.iter().filter(|(set, _)| *set).map(|(_, flag)| *flag).collect();
-    // As cman shows it: one node is enough, once it has fenced the other one.
+    // Match cman's output for two nodes: one node is enough once it has fenced the other.
     let (expected, quorum) = if c.two_node { (1, 1) } else { (c.quorum.expected, c.quorum.quorum) };
     let mut text = format!(
         "Version: {INTERFACE}\nConfig Version: {}\nCluster Name: {}\nCluster Id: {}\nCluster Member: Yes\n\
@@ -66,12 +66,12 @@ fn status_text(c: &Cluster) -> String {
     text
 }
 
-/// Each address with `end` behind it.
+/// Lists the node's addresses, each followed by `end`.
 fn addresses(node: &NodeStatus, end: &str) -> String {
     node.paths.iter().map(|p| format!("{}{end}", p.address)).collect()
 }
 
-/// `cman_tool nodes`
+/// Runs `cman_tool nodes`.
 pub fn nodes(line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let words = line.format.iter().flat_map(|format| format.split(','));
     if let Some(word) = words.into_iter().find(|word| !FIELDS.contains(word)) {
@@ -109,7 +109,7 @@ fn nodes_text(line: &Line, c: &Cluster, fencing: Option<&FenceDomain>) -> String
     if plain {
         text.push_str("Node  Sts   Inc   Joined               Name\n");
     }
-    // The quorum disk is node 0 to cman.
+    // cman shows the quorum disk as node 0.
     if let Some(disk) = c.disk.as_ref().filter(|d| plain && is_wanted(line, &d.device)) {
         text.push_str(&row(0, if disk.online { 'M' } else { 'X' }, 0, None, &disk.device));
     }
@@ -151,10 +151,10 @@ fn last_fenced(fencing: &FenceDomain, node: &NodeStatus) -> String {
     text
 }
 
-/// What `-F` knows.
+/// The fields that `-F` accepts.
 const FIELDS: [&str; 7] = ["id", "name", "type", "addr", "votes", "exp", "state"];
 
-/// A node by `-F`.
+/// Formats a node with the fields given by `-F`.
 fn formatted(c: &Cluster, node: &NodeStatus, format: &str) -> String {
     let mut text = String::new();
     for word in format.split(',') {
@@ -179,7 +179,7 @@ fn formatted(c: &Cluster, node: &NodeStatus, format: &str) -> String {
     text
 }
 
-/// `cman_tool services`: what `group_tool ls` shows.
+/// Runs `cman_tool services`, which has the same output as `group_tool ls`.
 pub fn services(line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let domain = ask::fencing(&t.root).map_err(|e| unreachable(&e))?;
     if line.json {
@@ -190,7 +190,7 @@ pub fn services(line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-/// `cman_tool version`
+/// Runs `cman_tool version`.
 pub fn version(line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let cluster = ask::cluster(&t.root).map_err(|e| unreachable(&e))?;
     if line.json {

@@ -1,4 +1,4 @@
-//! What cman_tool does to the cluster.
+//! The cman_tool operations that change the cluster.
 
 use std::time::{Duration, Instant};
 
@@ -11,10 +11,10 @@ use super::{Line, Operation, unreachable};
 use crate::ask::{cluster, is_absent, order};
 use crate::ccs_tool;
 
-/// The end of cman_tool's patience.
+/// cman_tool's exit code for a timeout.
 const TIMED_OUT: i32 = 2;
 
-/// Does `operation`.
+/// Performs `operation`.
 pub fn run(operation: Operation, line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
     match operation {
         Operation::Join => join(line, t),
@@ -59,7 +59,7 @@ fn join(line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
     }
     match order(&t.root, "cluster.join", &json!({})) {
         Ok(()) => {}
-        // Who waits for the node to be there has what he wants: plinthd joins by itself when it starts.
+        // plinthd joins automatically at startup, so this is no error if the caller only wants to wait for membership.
         Err(CallError::Refused(failure)) if failure.kind == "joined" => {
             if !line.wait && !line.quorate {
                 return Err("Node is already active".into());
@@ -70,7 +70,7 @@ fn join(line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
     if line.wait || line.quorate { wait(line, t) } else { Ok(()) }
 }
 
-/// Calls `done` until it is, for as long as `-t` says.
+/// Polls `done` until it returns true or the `-t` timeout expires.
 fn keep_trying(
     line: &Line,
     t: &mut Terminal<'_>,
@@ -122,7 +122,7 @@ fn kill(line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
     if code == 0 { Ok(()) } else { Err(Stop::said(code)) }
 }
 
-/// `version -r`: every member gets this node's cluster.conf.
+/// Runs `version -r`, which distributes this node's cluster.conf to all members.
 fn set_version(line: &Line, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let path = t.root.join(ccs_tool::CONFIG);
     let refused = |why: &str| Stop::from(format!("can't set version: {why}"));
