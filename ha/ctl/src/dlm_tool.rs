@@ -1,4 +1,4 @@
-//! `dlm_tool`: lockspaces and locks, in the layouts that scripts read.
+//! `dlm_tool`: shows lockspaces and locks in the formats that existing scripts parse.
 
 use std::fmt::Write;
 
@@ -39,7 +39,7 @@ For fence_ack there is fence_ack_manual.
 
 const NO_NAME: &str = "lockspace name required";
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     if args.iter().any(|a| a == "--help") {
         t.print(USAGE);
@@ -78,7 +78,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     t.end("dlm_tool", result.map(|()| 0))
 }
 
-/// What a command shows, as the daemon says it.
+/// Prints a command's data as JSON, in the form in which the daemon returns it.
 fn as_json(command: &str, name: Option<&str>, with_others: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let shown = match command {
         "ls" => json!(spaces(name, t)?),
@@ -96,7 +96,7 @@ fn as_json(command: &str, name: Option<&str>, with_others: bool, t: &mut Termina
     Ok(t.json(&shown)?)
 }
 
-/// All of this node, or the one that is named.
+/// Returns all lockspaces of this node, or only the named one.
 fn spaces(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<Lockspace>, Stop> {
     let mut all: Vec<Lockspace> = t.ask(api::LIST, &json!({}), SLOW).map_err(|e| e.to_string())?;
     if let Some(name) = name {
@@ -120,7 +120,7 @@ fn list(name: Option<&str>, with_nodes: bool, t: &mut Terminal<'_>) -> Result<()
     Ok(())
 }
 
-/// A lockspace as `dlm_tool ls` has it.
+/// Formats a lockspace like `dlm_tool ls`.
 fn text(s: &Lockspace) -> String {
     let members: String = s.members.iter().map(|id| format!("{id} ")).collect();
     let is_stopped = !s.is_quorate || !s.is_joined || s.changes.0 != s.changes.1;
@@ -150,7 +150,7 @@ fn text(s: &Lockspace) -> String {
     text
 }
 
-/// With `-n`. Nobody counts here in which change a node came.
+/// The node list for `-n`. The sequence numbers are 0, because Plinth does not record in which change a node joined.
 fn nodes(s: &Lockspace) -> String {
     let mut all: Vec<(u32, bool)> = s.members.iter().map(|id| (*id, true)).collect();
     all.extend(s.fencing.iter().filter(|id| !s.members.contains(id)).map(|id| (*id, false)));
@@ -163,7 +163,7 @@ fn nodes(s: &Lockspace) -> String {
     format!("all nodes\n{}", all.into_iter().map(line).collect::<String>())
 }
 
-/// A name in quotes stays one word of one line.
+/// Escapes a name so that, in quotes, it stays one word on one line.
 fn shown(name: &str) -> String {
     let one = |c: char| {
         if c.is_control() || matches!(c, '"' | '\\') { c.escape_default().to_string() } else { c.into() }
@@ -171,7 +171,7 @@ fn shown(name: &str) -> String {
     name.chars().map(one).collect()
 }
 
-/// Times are seconds since 1970; 0 stands for never.
+/// Times are Unix timestamps, and 0 means never.
 fn status(t: &mut Terminal<'_>) -> Result<(), Stop> {
     let cluster = ask::cluster(&t.root).map_err(|e| e.to_string())?;
     let fencing = ask::fencing(&t.root).map_err(|e| e.to_string())?;
@@ -201,7 +201,7 @@ fn diary(t: &mut Terminal<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-/// The time as `status` has it, the lockspace if it is about one, and the words.
+/// Formats a log entry: the Unix timestamp, the lockspace if there is one, and the message.
 fn noted(line: &Line) -> String {
     let blank = if line.lockspace.is_empty() { "" } else { " " };
     format!("{} {}{blank}{}\n", line.unix, shown(&line.lockspace), shown(&line.text))
@@ -216,12 +216,12 @@ fn me(t: &Terminal<'_>) -> Result<u32, Stop> {
     Ok(ask::cluster(&t.root).map_err(|e| e.to_string())?.me.0)
 }
 
-/// What tells locks apart at one time, in the eight digits that readers have room for.
+/// An ID that distinguishes current locks, truncated to the eight hex digits that parsers expect.
 fn number(lock: &Known) -> u32 {
     lock.party.lock as u32
 }
 
-/// `id 00000001 gr EX rq IV pid 7 master 2 "name"`. The master is 0 where that is this node, as the kernel has it.
+/// Formats a lock as `id 00000001 gr EX rq IV pid 7 master 2 "name"`. As in the kernel, master 0 means this node.
 fn line(lock: &Known, me: u32) -> String {
     let mode = |mode: Option<ha_dlm::Mode>| mode.map_or("IV", |mode| mode.name());
     let party = &lock.party;
@@ -247,7 +247,7 @@ fn dump(name: &str, with_others: bool, t: &mut Terminal<'_>) -> Result<(), Stop>
     Ok(())
 }
 
-/// A lock below its resource: `00000001 EX`, `00000002 -- (PR) Remote:   2 00000007`.
+/// Formats a lock for the list under its resource: `00000001 EX` or `00000002 -- (PR) Remote:   2 00000007`.
 fn entry(lock: &Known, me: u32, with_process: bool) -> String {
     let party = &lock.party;
     let held = party.mode.map_or("--", |mode| mode.name());
@@ -286,14 +286,14 @@ fn by_resources(name: &str, with_processes: bool, t: &mut Terminal<'_>) -> Resul
 
 fn order(op: &str, name: &str, t: &Terminal<'_>) -> Result<(), Stop> {
     let about = About { lockspace: name.to_owned(), name: String::new() };
-    // The others may have to say what they have.
+    // Allow time for the other nodes to report their locks.
     let limit = SLOW + std::time::Duration::from_secs(60);
     t.ask::<serde_json::Value>(op, &about, limit).map(drop).map_err(|e| e.to_string().into())
 }
 
 fn come(name: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
     t.print(&format!("Joining lockspace \"{name}\" permission 600 \n"));
-    // Who cannot ask that hears why in a moment.
+    // Ignore errors here, because the join request reports them next.
     if let Some(cluster) = ask::cluster(&t.root).ok().filter(|cluster| !cluster.quorum.quorate) {
         t.complain(&format!(
             "dlm_tool: no quorum: {}; it is waited for, a minute at most\n",

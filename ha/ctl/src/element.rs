@@ -1,10 +1,10 @@
-//! XML that the commands print.
+//! Builds the XML that the commands print.
 
 use std::fmt::{self, Display};
 
 use base::text::shown;
 
-/// An element with all that is in it.
+/// An XML element with its attributes and content.
 pub struct Element {
     name: &'static str,
     attributes: String,
@@ -12,7 +12,7 @@ pub struct Element {
     children: Vec<Element>,
 }
 
-/// Any text, as the value of an attribute or the content of an element.
+/// Escapes arbitrary text for use as an attribute value or element content.
 pub fn escape(text: &str) -> String {
     let text = shown(text).replace(['\u{fffe}', '\u{ffff}'], "\u{fffd}");
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
@@ -41,7 +41,7 @@ impl Element {
         self
     }
 
-    /// None where nothing is in it.
+    /// Returns the element, or `None` if it has no children.
     pub fn filled(self) -> Option<Element> {
         (!self.children.is_empty()).then_some(self)
     }

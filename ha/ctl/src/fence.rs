@@ -1,4 +1,4 @@
-//! `plinth fence --drill`: asks every device by which a node could be fenced whether it works. Nobody is fenced.
+//! `plinth fence --drill`: tests every fence device of every node, without fencing any node.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tool::{Progress, Stop, Table, Terminal, arguments};
 use crate::ask::cluster;
 use crate::cluster::{DEGRADED, failed};
 
-/// plinthd says how far it is much more often than this.
+/// The timeout between progress reports. plinthd sends them far more often.
 const SILENCE: Duration = Duration::from_secs(60);
 
 /// Proves that nodes can be fenced, without fencing one.
@@ -26,7 +26,7 @@ struct Arguments {
     json: bool,
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let arguments: Arguments = match arguments(args, t) {
         Ok(arguments) => arguments,
@@ -44,7 +44,7 @@ fn drill(as_json: bool, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     let now = cluster(&t.root).map_err(|e| failed(&e))?;
     let bar = Progress::steps("devices asked", as_json);
     let follow = |value| {
-        // A line that says nothing moves nothing.
+        // Ignore progress reports that cannot be parsed.
         if let Ok(DrillProgress { done, total }) = serde_json::from_value(value) {
             bar.of(total as u64);
             bar.at(done as u64);
@@ -62,7 +62,7 @@ fn drill(as_json: bool, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     Ok(if checks.iter().all(|c| c.problem.is_none()) { 0 } else { DEGRADED })
 }
 
-/// A line for each device, and one that sums up who could be fenced.
+/// Formats one line per device, and a summary of which nodes can be fenced.
 fn text(now: &Cluster, checks: &[Check]) -> String {
     let name = |c: &Check| {
         now.nodes
@@ -77,7 +77,7 @@ fn text(now: &Cluster, checks: &[Check]) -> String {
         [name(c), or_none(&c.method), or_none(&c.device), format!("{} ms", c.took_ms), result]
     }));
     let mut text = table.to_string();
-    // A node can be fenced where all devices of one of its methods work.
+    // A node can be fenced if all devices of one of its methods work.
     let works = |c: &&Check| {
         let method = |other: &&Check| other.node == c.node && other.method == c.method;
         !c.method.is_empty() && checks.iter().filter(method).all(|other| other.problem.is_none())

@@ -1,4 +1,4 @@
-//! `fence_ack_manual`: a person says that a node is off.
+//! `fence_ack_manual`: lets an administrator confirm that a node is powered off.
 
 use ha_node::api::Whom;
 use tool::Terminal;
@@ -13,7 +13,7 @@ The -n flag exists to preserve compatibility with previous
 releases of fence_ack_manual, and is no longer required.
 ";
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let words: Vec<&str> = args.iter().skip(1).map(String::as_str).collect();
     let node = match words.as_slice() {

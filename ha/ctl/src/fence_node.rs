@@ -1,4 +1,4 @@
-//! `fence_node`: makes a node harmless now, whatever it does.
+//! `fence_node`: fences a node immediately, regardless of its state.
 
 use std::time::{Duration, Instant};
 
@@ -10,9 +10,9 @@ use tool::{Given, PAUSE, Terminal};
 
 use crate::ask::{cluster, fencing, is_absent, order};
 
-/// How long the first attempt, or being let in, is waited for.
+/// How long to wait for the first fencing attempt, or for unfencing.
 const PATIENCE: Duration = Duration::from_secs(600);
-/// The exit code where cluster.conf has no method.
+/// The exit code if cluster.conf defines no method.
 const UNDEFINED: i32 = 2;
 
 const USAGE: &str = "Usage:
@@ -28,7 +28,7 @@ Options:
 
 ";
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     if args.iter().any(|a| a == "--help") {
         t.print(USAGE);
@@ -55,7 +55,7 @@ fn unreachable(e: &CallError) -> String {
     if is_absent(e) { "cannot connect to cman".into() } else { e.to_string() }
 }
 
-/// The node of that name; this one where there is none.
+/// Finds the named node, or the local node if no name is given.
 fn find<'a>(c: &'a Cluster, name: Option<&str>) -> Result<&'a NodeStatus, String> {
     let found = c.nodes.iter().find(|n| name.map_or(n.id == c.me, |name| n.name == name));
     found.ok_or_else(|| format!("{} is not in cluster.conf", name.unwrap_or("this node")))
@@ -75,7 +75,7 @@ fn work(name: Option<&str>, unfence: bool, verbose: bool, t: &mut Terminal<'_>) 
     Ok(i32::from(!success))
 }
 
-/// Members are unfenced by the cluster itself, before they are used.
+/// Waits until the node is unfenced. The cluster unfences members automatically before it uses them.
 fn let_in(node: &NodeStatus, t: &mut Terminal<'_>) -> Result<bool, String> {
     let begin = Instant::now();
     loop {
@@ -94,7 +94,8 @@ fn last(domain: &FenceDomain, node: NodeId) -> Option<Record> {
     domain.history.iter().rfind(|r| r.node == node).cloned()
 }
 
-/// The first thing that comes of it. A failure is not the end: the cluster goes on until the node is harmless.
+/// Requests fencing and returns the result of the first attempt. After a failure, the cluster keeps trying until the node is
+/// fenced.
 fn fence(node: &NodeStatus, verbose: bool, t: &mut Terminal<'_>) -> Result<bool, String> {
     let before = last(&fencing(&t.root).map_err(|e| unreachable(&e))?, node.id);
     order(&t.root, "fence.node", &Whom { node: node.name.clone() }).map_err(|e| unreachable(&e))?;

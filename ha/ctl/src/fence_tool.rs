@@ -1,4 +1,4 @@
-//! `fence_tool`: the fence domain, and what fencing logged.
+//! `fence_tool`: shows the fence domain and the fencing log.
 
 use std::fmt::Write;
 use std::time::{Duration, Instant};
@@ -30,7 +30,7 @@ Options:
 
 ";
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     if args.iter().any(|a| a == "--help") {
         t.print(USAGE);
@@ -45,7 +45,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(if given.has('h') { USAGE } else { &version });
         return 0;
     }
-    // `-w` had a number in RHCS 3, and none in RHCS 2.
+    // `-w` takes a number in RHCS 3, but not in RHCS 2.
     let is_number = |word: &&String| word.bytes().all(|b| b.is_ascii_digit());
     let result = match given.operands.iter().rfind(|word| !is_number(word)).map(String::as_str) {
         Some("ls") => list(given.has('n'), given.has(JSON), t),
@@ -60,7 +60,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     t.end("fence_tool", result.map(|()| 0))
 }
 
-/// Whether this node is in the fence domain; an error where it is in no cluster.
+/// Whether this node is in the fence domain. Fails if it is not in a cluster.
 fn member(word: &str, t: &Terminal<'_>) -> Result<bool, Stop> {
     let failed = |e| match ask::is_absent(&e) {
         true => format!("{word}: can't communicate with fenced; cman_tool join comes first"),
@@ -70,7 +70,7 @@ fn member(word: &str, t: &Terminal<'_>) -> Result<bool, Stop> {
     Ok(ask::fencing(&t.root).map_err(failed)?.members.contains(&me))
 }
 
-/// For start scripts of RHCS 2: a node comes into the fence domain by `cman_tool join`. It is waited for where that is asked for.
+/// Exists for RHCS 2 init scripts, and only waits if `-w` is given. `cman_tool join` is what adds a node to the fence domain.
 fn join(waits: bool, seconds: Option<&str>, t: &Terminal<'_>) -> Result<(), Stop> {
     let limit = seconds.map(|s| s.parse().map(Duration::from_secs)).transpose();
     let limit = limit.map_err(|_| "join: -t takes seconds")?;
@@ -108,7 +108,7 @@ fn list(all: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-/// The domain as `fence_tool ls` begins.
+/// Formats the domain summary that starts the output of `fence_tool ls`.
 pub fn domain_text(d: &FenceDomain) -> String {
     let state = match (d.quorate, d.victims.is_empty()) {
         (false, _) => "quorum",

@@ -1,6 +1,6 @@
-//! What resource agents ask pacemaker: `crm_attribute --promotion`, `crm_master`, and `crm_node`.
+//! The Pacemaker commands that resource agents call: `crm_attribute --promotion`, `crm_master` and `crm_node`.
 //!
-//! Of the attributes of nodes there is one: how fit this node's instance of a promotable clone is.
+//! The only supported node attribute is the promotion score of this node's instance of a promotable clone.
 
 use ha_conf::rm::Score;
 use ha_manager::api::{Fitness, op};
@@ -10,7 +10,7 @@ use tool::{Given, QUICK, Stop, Terminal};
 
 use crate::ask;
 
-/// pacemaker's exit codes.
+/// Pacemaker's exit codes.
 const UNIMPLEMENTED: i32 = 3;
 const USAGE: i32 = 64;
 const NOT_CONNECTED: i32 = 102;
@@ -122,7 +122,7 @@ fn own(cluster: &Cluster) -> Result<&NodeStatus, Stop> {
     found.ok_or_else(|| Stop::new(NO_SUCH, "this node is not in cluster.conf"))
 }
 
-/// Without the number of an instance.
+/// The name of the addressed resource, without its instance number.
 fn resource(given: &Given, t: &Terminal<'_>) -> Result<String, Stop> {
     let named = given.option('n').and_then(|name| name.strip_prefix("master-"));
     if !given.has('p') && named.is_none() {
@@ -144,7 +144,7 @@ fn resource(given: &Given, t: &Terminal<'_>) -> Result<String, Stop> {
 }
 
 fn attribute(given: &Given, t: &mut Terminal<'_>) -> Result<(), Stop> {
-    // `-p RESOURCE`, as GLib reads it.
+    // Accept `-p RESOURCE` as two words, as GLib does.
     let resource = match (&given.operands[..], given.option('p')) {
         ([], _) => resource(given, t)?,
         ([name], Some("")) => name.clone(),

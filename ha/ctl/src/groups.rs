@@ -1,4 +1,4 @@
-//! Services as `clustat` lists them; rgmanager's XML calls them groups.
+//! Formats services for `clustat`. rgmanager's XML calls them groups.
 
 use std::fmt::Write;
 
@@ -9,11 +9,11 @@ use tool::time;
 use crate::element::Element;
 use crate::mon::Seen;
 
-/// Of names and owners at least. rgmanager cuts what is longer; here the column grows.
+/// The minimum width of the name and owner columns. rgmanager truncates longer values, but here the column grows.
 const WIDTH: usize = 30;
 const STATE_WIDTH: usize = 14;
 
-/// rgmanager's.
+/// rgmanager's numeric code for a state.
 fn number(state: ServiceState) -> i32 {
     match state {
         ServiceState::Stopped => 110,
@@ -27,10 +27,10 @@ fn number(state: ServiceState) -> i32 {
     }
 }
 
-/// A line of the list.
+/// One line of the service list.
 pub struct Group<'a> {
     told: &'a ServiceStatus,
-    /// Bit, letter and word of each.
+    /// The bit, letter and name of each flag that is set.
     flags: Vec<(u8, char, &'static str)>,
 }
 
@@ -41,7 +41,7 @@ impl<'a> Group<'a> {
         Group { told, flags: frozen.into_iter().chain(partial).collect() }
     }
 
-    /// Of `clustat -s`.
+    /// The exit code of `clustat -s`.
     pub fn exit_code(&self) -> i32 {
         match self.told.state {
             ServiceState::Starting | ServiceState::Started | ServiceState::Stopping => 0,
@@ -49,7 +49,7 @@ impl<'a> Group<'a> {
         }
     }
 
-    /// Nobody looks after it.
+    /// Whether no node is currently running the service.
     fn is_idle(&self) -> bool {
         use ServiceState::{Disabled, Failed, Recoverable, Stopped};
         matches!(self.told.state, Stopped | Disabled | Recoverable | Failed)
@@ -61,7 +61,7 @@ impl<'a> Group<'a> {
     }
 
     fn last_owner(&self) -> String {
-        // Where it has failed or was lost.
+        // An idle service that still has owners failed on those nodes, or was lost with them.
         let left = (self.is_idle() && !self.told.owners.is_empty()).then(|| self.told.owners.join(","));
         shown(left.as_deref().or(self.told.last_owner.as_deref()).unwrap_or("none")).into_owned()
     }
@@ -83,7 +83,7 @@ impl<'a> Group<'a> {
     }
 }
 
-/// The table.
+/// Formats the service table.
 pub fn list(groups: &[Group]) -> String {
     let heading = [["Service Name", "Owner (Last)", "State"], ["------- ----", "----- ------", "-----"]];
     let rows: Vec<[String; 3]> = heading
@@ -98,7 +98,7 @@ pub fn list(groups: &[Group]) -> String {
     rows.iter().map(line).collect()
 }
 
-/// `-l`
+/// Formats the services for `-l`.
 pub fn long(groups: &[Group]) -> String {
     let mut text = String::from("Service Information\n------- -----------\n\n");
     for group in groups {
@@ -119,7 +119,7 @@ pub fn long(groups: &[Group]) -> String {
     text
 }
 
-/// `-x`
+/// Formats the services for `-x`.
 pub fn xml(groups: &[Group]) -> String {
     let line = |group: &Group| {
         let (number, word) = (number(group.told.state), group.told.state.word());

@@ -1,4 +1,4 @@
-//! `plinth keygen`: the cluster's key.
+//! `plinth keygen`: generates the cluster key.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -9,7 +9,7 @@ use base::Root;
 use tool::getopt::{Grammar, JSON};
 use tool::{Given, Terminal};
 
-/// Where the key is, below the root.
+/// The path of the key, relative to the configuration root.
 pub const KEY: &str = "/etc/cluster/key";
 const KEY_BYTES: usize = 32;
 
@@ -20,7 +20,7 @@ over a way that nobody else can read, such as scp. A key that is there stays, bu
 do not talk to each other.
 ";
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let args: Vec<String> =
         args.iter().map(|a| if a == "--force" { "-f".into() } else { a.clone() }).collect();
@@ -64,7 +64,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-/// Makes a key. One that is there is an error, but with `replace`.
+/// Generates a key. Fails if one exists, unless `replace` is set.
 pub fn make(root: &Root, replace: bool) -> io::Result<PathBuf> {
     let path = root.join(KEY);
     let mut key = [0; KEY_BYTES];
@@ -75,9 +75,9 @@ pub fn make(root: &Root, replace: bool) -> io::Result<PathBuf> {
         state::write_durably(&path, &key, 0o600)?;
         return Ok(path);
     }
-    // A link appears with the whole file, or not at all, and never in the place of another.
+    // Publish the key with a hard link, which is atomic and never replaces an existing file.
     let new = dir.join(format!("key.{}.new", std::process::id()));
-    // What a process of the same number left.
+    // Remove any leftover from an earlier process with the same PID.
     let _ = std::fs::remove_file(&new);
     let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new).and_then(|mut file| {
         file.write_all(&key)?;

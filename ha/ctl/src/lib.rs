@@ -1,13 +1,14 @@
-//! The cluster's commands, with the options, texts and exit codes of RHCS 3 (docs/migration/rhcs.md has the differences):
+//! The cluster commands, with the options, output and exit codes of RHCS 3 (docs/migration/rhcs.md lists the differences):
 //!
-//! * `cman_tool`, `clustat`, `fence_tool`, `fence_node` and `fence_ack_manual` ask plinthd (`ha_node::api`);
-//! * `ccs_tool` changes cluster.conf, and gives it to the cluster; `ccs_config_validate` checks one;
-//! * `clusvcadm`, `clustat` and pacemaker's `crm_mon` ask it about services (`ha_manager::api`);
-//! * `mkqdisk` makes and shows quorum disks;
-//! * `rg_test` checks the services of a cluster.conf;
-//! * `plinth cluster`, `plinth fence`, `plinth service` and `plinth keygen` are Plinth's own.
+//! * `cman_tool`, `clustat`, `fence_tool`, `fence_node` and `fence_ack_manual` send requests to plinthd (`ha_node::api`).
+//! * `ccs_tool` edits cluster.conf and distributes it to the cluster. `ccs_config_validate` validates it.
+//! * `clusvcadm`, `clustat` and Pacemaker's `crm_mon` send service requests to plinthd (`ha_manager::api`).
+//! * `mkqdisk` creates and lists quorum disks.
+//! * `rg_test` checks the services in a cluster.conf.
+//! * `plinth cluster`, `plinth fence`, `plinth service` and `plinth keygen` are specific to Plinth.
 //!
-//! Each is a function from its arguments (the first is the name it was called by) to its exit code; the one binary calls it.
+//! Each command is a function that the `plinth` binary calls. It takes the arguments, starting with the command's name, and
+//! returns the exit code.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod ask;
@@ -40,113 +41,113 @@ use std::ffi::OsString;
 
 use tool::Terminal;
 
-/// `ccs_tool`
+/// Runs `ccs_tool`, which edits and distributes cluster.conf.
 pub fn ccs_tool(args: &[OsString]) -> i32 {
     Terminal::run("ccs_tool", args, ccs_tool::run)
 }
 
-/// cluster.conf on this machine, for other commands that change it.
+/// Access to this host's cluster.conf, for other commands that edit it.
 pub mod conf_file {
     pub use crate::ask::is_absent;
     pub use crate::ccs_tool::{CONFIG, lock, read, supersede};
 }
 
-/// `ccs_config_validate`
+/// Runs `ccs_config_validate`, which validates a cluster.conf.
 pub fn ccs_config_validate(args: &[OsString]) -> i32 {
     Terminal::run("ccs_config_validate", args, check::validate)
 }
 
-/// `clustat`
+/// Runs `clustat`, which shows members and services.
 pub fn clustat(args: &[OsString]) -> i32 {
     Terminal::run("clustat", args, clustat::run)
 }
 
-/// `clusvcadm`
+/// Runs `clusvcadm`, which controls services.
 pub fn clusvcadm(args: &[OsString]) -> i32 {
     Terminal::run("clusvcadm", args, clusvcadm::run)
 }
 
-/// `crm_mon`
+/// Runs `crm_mon`, which shows nodes and resources in Pacemaker's layout.
 pub fn crm_mon(args: &[OsString]) -> i32 {
     Terminal::run("crm_mon", args, crm_mon::run)
 }
 
-/// `cman_tool`
+/// Runs `cman_tool`, which manages membership and votes.
 pub fn cman_tool(args: &[OsString]) -> i32 {
     Terminal::run("cman_tool", args, cman_tool::run)
 }
 
-/// `dlm_tool`
+/// Runs `dlm_tool`, which lists lockspaces and locks.
 pub fn dlm_tool(args: &[OsString]) -> i32 {
     Terminal::run("dlm_tool", args, dlm_tool::run)
 }
 
-/// `plinth lock`
+/// Runs `plinth lock`, which runs a command under a cluster lock.
 pub fn lock(args: &[OsString]) -> i32 {
     Terminal::run("plinth lock", args, lock::run)
 }
 
-/// `plinth dlm`
+/// Runs `plinth dlm`, which explains the lock manager's state.
 pub fn dlm(args: &[OsString]) -> i32 {
     Terminal::run("plinth dlm", args, dlm::run)
 }
 
-/// `fence_ack_manual`
+/// Runs `fence_ack_manual`, which confirms that a node is powered off.
 pub fn fence_ack_manual(args: &[OsString]) -> i32 {
     Terminal::run("fence_ack_manual", args, fence_ack::run)
 }
 
-/// `fence_node`
+/// Runs `fence_node`, which fences a node.
 pub fn fence_node(args: &[OsString]) -> i32 {
     Terminal::run("fence_node", args, fence_node::run)
 }
 
-/// `fence_tool`
+/// Runs `fence_tool`, which shows the fence domain.
 pub fn fence_tool(args: &[OsString]) -> i32 {
     Terminal::run("fence_tool", args, fence_tool::run)
 }
 
-/// `mkqdisk`
+/// Runs `mkqdisk`, which creates and lists quorum disks.
 pub fn mkqdisk(args: &[OsString]) -> i32 {
     Terminal::run("mkqdisk", args, mkqdisk::run)
 }
 
-/// `rg_test`
+/// Runs `rg_test`, which checks the services in a cluster.conf.
 pub fn rg_test(args: &[OsString]) -> i32 {
     Terminal::run("rg_test", args, rg_test::run)
 }
 
-/// `plinth service`
+/// Runs `plinth service`.
 pub fn service(args: &[OsString]) -> i32 {
     Terminal::run("plinth service", args, service::run)
 }
 
-/// `plinth cluster`
+/// Runs `plinth cluster`, which creates, checks and explains a cluster.
 pub fn cluster(args: &[OsString]) -> i32 {
     Terminal::run("plinth cluster", args, cluster::run)
 }
 
-/// `plinth fence`
+/// Runs `plinth fence`, which tests fence devices.
 pub fn fence(args: &[OsString]) -> i32 {
     Terminal::run("plinth fence", args, fence::run)
 }
 
-/// `plinth keygen`
+/// Runs `plinth keygen`, which generates the cluster key.
 pub fn keygen(args: &[OsString]) -> i32 {
     Terminal::run("plinth keygen", args, keygen::run)
 }
 
-/// `crm_attribute`
+/// Runs `crm_attribute`, which reads and sets promotion scores.
 pub fn crm_attribute(args: &[OsString]) -> i32 {
     Terminal::run("crm_attribute", args, for_agents::crm_attribute)
 }
 
-/// `crm_master`
+/// Runs `crm_master`, which is `crm_attribute --promotion`.
 pub fn crm_master(args: &[OsString]) -> i32 {
     Terminal::run("crm_master", args, for_agents::crm_master)
 }
 
-/// `crm_node`
+/// Runs `crm_node`, which shows node names, IDs and quorum.
 pub fn crm_node(args: &[OsString]) -> i32 {
     Terminal::run("crm_node", args, for_agents::crm_node)
 }

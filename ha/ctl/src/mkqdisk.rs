@@ -1,7 +1,7 @@
-//! `mkqdisk`: makes and shows quorum disks, on block devices and files.
+//! `mkqdisk`: creates and lists quorum disks on block devices and files.
 //!
-//! A device that is mounted or held by another is refused, and so is a quorum disk that a cluster writes to. The header comes
-//! last: a disk is one once it is complete.
+//! It refuses a device that is mounted or otherwise in use, and a quorum disk that a cluster is writing to. The header is written
+//! last, so that only a complete disk is recognized.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -13,11 +13,11 @@ use serde::Serialize;
 use tool::getopt::{Grammar, JSON};
 use tool::{Given, PAUSE, Terminal, time};
 
-/// The exit code where there is no such disk, or it cannot be made.
+/// The exit code if no matching disk exists, or the disk cannot be created.
 const FAILED: i32 = 255;
-/// A slot that says that its node runs, and was written so long ago at most, belongs to a running cluster.
+/// If a slot marks its node as running and is at most this old, a running cluster is using the disk.
 const FRESH: Duration = Duration::from_secs(60);
-/// Where clocks differ: how long such a slot is watched.
+/// How long to watch an older slot for updates, in case the clocks differ.
 const WATCH: Duration = Duration::from_secs(3);
 
 const USAGE: &str =
@@ -30,7 +30,7 @@ const USAGE: &str =
     --json             Print JSON
 ";
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     if args.iter().any(|a| a == "--help") {
         t.print(USAGE);
@@ -68,7 +68,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-/// A device, as this command uses it.
+/// An open device that is, or will become, a quorum disk.
 struct Disk(QuorumDevice);
 
 impl Disk {
@@ -76,7 +76,7 @@ impl Disk {
         QuorumDevice::open(path, write, write).map(Disk)
     }
 
-    /// What each node says, by node; a place that cannot be read says nothing.
+    /// Reads each node's status block. An unreadable slot yields `None`.
     fn slots(&self) -> Vec<Option<Status>> {
         let slot = |node| {
             let (offset, bytes) = (self.0.layout.slot(node)?, self.0.layout.sector());
@@ -86,7 +86,7 @@ impl Disk {
         nodes().map(slot).collect()
     }
 
-    /// A node of a cluster that uses the disk right now.
+    /// Returns a node that is currently using the disk, if there is one.
     fn user(&self) -> Option<NodeId> {
         let runs = |s: &Status| matches!(s.state, State::Initializing | State::Running | State::Master);
         let before = self.slots();
@@ -156,7 +156,7 @@ fn make(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<i32, String> {
     Ok(0)
 }
 
-/// A quorum disk, for programs.
+/// A quorum disk in the JSON output.
 #[derive(Serialize)]
 struct Found {
     device: PathBuf,
@@ -167,7 +167,7 @@ struct Found {
     nodes: Vec<Writer>,
 }
 
-/// A node that uses it, or did.
+/// A node that uses or has used the disk.
 #[derive(Serialize)]
 struct Writer {
     node: NodeId,
@@ -185,14 +185,14 @@ fn list(label: Option<&str>, operands: &[String], nodes: bool, as_json: bool, t:
         let disk = match Disk::open(&path, false) {
             Ok(disk) => disk,
             Err(why) => {
-                // Of all devices of a machine, some always refuse.
+                // When scanning all devices, stay quiet: every host has some that cannot be opened.
                 if nodes || !operands.is_empty() {
                     t.complain(&format!("mkqdisk: {why}\n"));
                 }
                 continue;
             }
         };
-        // A disk that was made for other sectors has its slots elsewhere.
+        // A disk that was created for another sector size has its slots at other offsets.
         let fits = |h: &Header| h.sector.is_none_or(|own| own == disk.0.sector);
         let Some(header) = disk.0.header().ok().filter(|h| fits(h) && label.is_none_or(|l| l == h.label))
         else {

@@ -1,4 +1,4 @@
-//! `plinth lock`: a command runs while this node has a lock of the cluster.
+//! `plinth lock`: runs a command while this node holds a cluster lock.
 
 mod running;
 
@@ -17,25 +17,25 @@ use tool::{QUICK, Stop, Terminal, arguments};
 use crate::cluster::failed;
 use running::{Ended, Heirs, Running};
 
-/// The exit code where others have the lock, and where it was lost.
+/// The exit code if the lock is held by others, or was lost.
 const BUSY: i32 = 75;
-/// The exit code where the lock manager cannot be used: 1 may be the command's.
+/// The exit code if the lock manager is unavailable. It is not 1, because the command could also return 1.
 const UNAVAILABLE: i32 = 69;
-/// The exit code of wrong options.
+/// The exit code for a usage error.
 const USAGE: i32 = 2;
-/// How long a node may take to come to a lockspace, however little others are waited for.
+/// How long a node may take to join a lockspace, even if the lock timeout is shorter.
 const JOIN: Duration = Duration::from_secs(60);
-/// How long a change of members may keep locks from being granted.
+/// How long a membership change may delay grants.
 const CHANGE: Duration = Duration::from_secs(1);
-/// After which time it is told what is waited for, where that is not another holder.
+/// How long to wait before reporting the reason for a delay, unless the reason is another holder.
 const SILENT: Duration = Duration::from_secs(3);
-/// Between two looks at that while others have the lock.
+/// The interval between checks for such a reason while others hold the lock.
 const LOOK: Duration = Duration::from_secs(10);
-/// Patience without an end, renewed with each question.
+/// Stands for an unlimited timeout. Each request renews it.
 const FOREVER_MS: u64 = 86_400_000;
-/// The variable with the value block, as text; not set where nobody knows it any more.
+/// The environment variable that holds the lock value block as text. It is unset if the value has been lost.
 const VALUE: &str = "PLINTH_LOCK_VALUE";
-/// The variable that tells a command within this one whom it waits for.
+/// The environment variable that gives a nested `plinth lock` the PID of the enclosing one.
 const WITHIN: &str = "PLINTH_LOCK_PID";
 
 /// Runs a command while this node has a lock of the cluster, and ends with its exit code (128 and the signal's number where one ended it); with
@@ -92,7 +92,7 @@ fn lockspace(word: &str) -> Result<String, String> {
     text(word, ha_dlm::LOCKSPACE_BYTES_MAX)
 }
 
-/// Two names that are no text would be one.
+/// Validates a name. It must be UTF-8, because lossy conversion could map two different names to the same lock.
 fn text(word: &str, most: usize) -> Result<String, String> {
     if word.contains(char::REPLACEMENT_CHARACTER) {
         Err("it has to be UTF-8".into())
@@ -108,7 +108,7 @@ fn seconds(word: &str) -> Result<Duration, String> {
     number.ok_or_else(|| "seconds from 0 on would be right".to_owned())
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let arguments: Arguments = match arguments(args, t) {
         Ok(arguments) => arguments,
@@ -137,14 +137,14 @@ impl Arguments {
         Ok(())
     }
 
-    /// Milliseconds that others are waited for yet.
+    /// The remaining time to wait for other holders, in milliseconds.
     fn patience(&self, since: Instant) -> u64 {
         let all = if self.nonblock { Some(Duration::ZERO) } else { self.timeout };
         let left = all.map(|all| all.saturating_sub(since.elapsed()).as_millis());
         left.map_or(FOREVER_MS, |left| u64::try_from(left).map_or(FOREVER_MS, |left| left.min(FOREVER_MS)))
     }
 
-    /// What nothing is granted before, where that is not another holder's end: a fencing, say.
+    /// Describes what blocks all grants, such as pending fencing. Other holders do not count.
     fn obstacle(&self, t: &Terminal<'_>) -> Option<String> {
         let about = About { lockspace: self.lockspace.clone(), name: self.name.clone() };
         let why: Why = t.ask(api::WHY, &about, QUICK).ok()?;
@@ -166,7 +166,7 @@ impl Arguments {
         }
     }
 
-    /// Waits for the lock.
+    /// Waits for the lock and acquires it.
     fn take(&self, pipes: [i32; 2], t: &mut Terminal<'_>) -> Result<Held, Stop> {
         let (began, mut waiter, mut is_told) = (Instant::now(), Waiter::default(), false);
         let mut look = SILENT;
@@ -182,7 +182,7 @@ impl Arguments {
                 Round::Waits => {
                     look = began.elapsed() + LOOK;
                     let Some(why) = self.obstacle(t) else { continue };
-                    // The daemon says when its patience is over.
+                    // In this case, the daemon enforces the timeout.
                     (why, Duration::MAX)
                 }
                 Round::Joins(why) => (why, JOIN),
@@ -199,7 +199,7 @@ impl Arguments {
     }
 }
 
-/// The command's words as they were given: they need not be text.
+/// Returns the command's arguments as originally given, because they may not be UTF-8.
 fn words(command: &[String]) -> Vec<OsString> {
     let all: Vec<OsString> = std::env::args_os().collect();
     let given = all.split_at(all.len().saturating_sub(command.len())).1;
@@ -207,7 +207,7 @@ fn words(command: &[String]) -> Vec<OsString> {
     if is_same { given.to_vec() } else { command.iter().map(OsString::from).collect() }
 }
 
-/// What the last holder left, in the environment of the command.
+/// Passes the value that the last holder stored to the command's environment.
 fn tell_value(name: &str, held: &Held, command: &mut Command, t: &mut Terminal<'_>) {
     let text =
         held.value.as_ref().map(|value| String::from_utf8_lossy(value).trim_end_matches('\0').to_owned());
@@ -224,7 +224,8 @@ fn tell_value(name: &str, held: &Held, command: &mut Command, t: &mut Terminal<'
 
 fn locked(a: &Arguments, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     a.check()?;
-    // The lock is there as long as this process, or whoever has inherited the writing end of the second pipe, as with flock(1).
+    // The lock is held as long as this process lives or, as with flock(1), any process that inherited the write end of the second
+    // pipe.
     let (own, heirs) =
         (std::io::pipe().map_err(|e| unavailable(&e))?, Heirs::new().map_err(|e| unavailable(&e))?);
     let held = a.take([own.0.as_raw_fd(), heirs.reads.as_raw_fd()], t)?;
@@ -237,7 +238,7 @@ fn locked(a: &Arguments, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     let running = match Running::start(&mut command, &t.root, &gives, heirs) {
         Ok(running) => running,
         Err(e) => {
-            // It ends with this process in any case.
+            // Ignore errors, because the lock is released anyway when this process exits.
             let _: Result<serde_json::Value, _> = t.ask(api::UNLOCK, &gives, QUICK);
             let code = if e.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 };
             return Err(Stop::new(code, format!("{}: {e}", a.command[0])));
@@ -247,7 +248,7 @@ fn locked(a: &Arguments, t: &mut Terminal<'_>) -> Result<i32, Stop> {
         return Err(Stop::new(BUSY, format!("the lock {} was lost, and {} was ended", a.name, a.command[0])));
     };
     if is_used {
-        // They have the pipe.
+        // Descendants of the command still hold the pipe, and therefore the lock.
         if a.set_value.is_some() {
             t.complain(
                 "plinth lock: what the command has started still runs and has the lock: no value is left\n",

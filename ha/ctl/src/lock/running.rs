@@ -1,4 +1,4 @@
-//! The command that runs with a lock: what it hears of, and how it ends.
+//! Supervises the command that runs under a lock: forwards signals, and terminates it if the lock is lost.
 
 use std::io::{self, PipeReader, PipeWriter};
 use std::os::fd::OwnedFd;
@@ -18,15 +18,15 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
 use tool::QUICK;
 
-/// How a command ended that had its lock until then.
+/// The result of a command that held its lock until it exited.
 pub(super) struct Ended {
-    /// As a shell gives it.
+    /// The exit code, as a shell reports it.
     pub code: i32,
-    /// Processes that it started still run, and have the lock.
+    /// Whether processes that the command started are still running and hold the lock.
     pub is_used: bool,
 }
 
-/// A pipe whose writing end is inherited by what is started.
+/// A pipe whose write end child processes inherit.
 pub(super) struct Heirs {
     pub reads: PipeReader,
     writes: PipeWriter,
@@ -47,7 +47,8 @@ pub(super) struct Running {
     watch: JoinHandle<()>,
 }
 
-/// Signals that would end this process, and are for the command. Those that are ignored stay so, for both: nohup(1) means it.
+/// Catches the signals that would terminate this process but are meant for the command. Ignored signals stay ignored in both, as
+/// nohup(1) intends.
 fn signals() -> io::Result<Signals> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -57,7 +58,7 @@ fn signals() -> io::Result<Signals> {
     )
 }
 
-/// The terminal sends the command what is typed there (INT, QUIT); all else has to be passed on.
+/// Forwards HUP and TERM. The terminal delivers INT and QUIT to the command directly.
 fn pass_on(mut signals: Signals, process: &OwnedFd) {
     for signal in signals.forever() {
         let signal = match signal {
@@ -65,13 +66,13 @@ fn pass_on(mut signals: Signals, process: &OwnedFd) {
             SIGTERM => Signal::TERM,
             _ => continue,
         };
-        // One that has ended needs none.
+        // The process may have exited already.
         let _ = pidfd_send_signal(process, signal);
     }
 }
 
 impl Running {
-    /// Whoever inherits the pipe belongs to the command.
+    /// Starts the command. Every process that inherits the pipe counts as part of it.
     pub fn start(
         command: &mut Command,
         root: &base::Root,
@@ -99,7 +100,7 @@ impl Running {
         match watched() {
             Ok(watch) => Ok(Running { child, heirs, is_lost, watch }),
             Err(e) => {
-                // Nobody would end it where the lock is lost.
+                // Without the watcher thread, nothing would terminate the command if the lock were lost.
                 child.kill()?;
                 child.wait()?;
                 Err(e)
@@ -107,7 +108,7 @@ impl Running {
         }
     }
 
-    /// None: the lock was lost, and all that the command had started was ended.
+    /// Waits for the command. Returns `None` if the lock was lost and all of the command's processes were terminated.
     pub fn wait(mut self) -> Result<Option<Ended>, String> {
         let status = self.child.wait().map_err(|e| e.to_string())?;
         if self.is_lost.load(Ordering::Acquire) {
@@ -115,14 +116,14 @@ impl Running {
             return Ok(None);
         }
         let code = status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1);
-        // At its end, nobody can write into it any more.
+        // The pipe reports a hangup once no process holds its write end.
         let mut fds = [PollFd::new(&self.heirs, PollFlags::empty())];
         let is_over = poll(&mut fds, Some(&Timespec::default())).map_err(|e| e.to_string())? > 0;
         Ok(Some(Ended { code, is_used: !is_over }))
     }
 }
 
-/// Until the lock is lost, or nobody can say any more whether it is.
+/// Blocks until the lock is lost or its state can no longer be confirmed.
 fn watch(root: &base::Root, gives: &GivesUp) {
     let limit = Duration::from_millis(api::WATCH_MS) + QUICK;
     loop {

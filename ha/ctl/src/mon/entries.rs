@@ -1,4 +1,4 @@
-//! Resources, groups and clones with their instances, as both the text and the XML list them.
+//! The resources, groups and clones with their instances, in the form that the text and XML output share.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,23 +8,23 @@ use ha_manager::api::{InstanceStatus, NodeState, ServiceState, ServiceStatus};
 
 use super::Seen;
 
-/// A resource, or one instance of a cloned one.
+/// A resource, or one instance of a cloned resource.
 #[derive(Clone, Debug, Default)]
 pub struct Line {
     pub id: String,
     pub agent: String,
-    /// More than one is a fault.
+    /// The nodes on which it is active. More than one indicates a fault.
     pub nodes: Vec<String>,
-    /// In pacemaker's words, which also have what is under way.
+    /// The role in Pacemaker's terms, which include transitions such as "Starting".
     pub role: &'static str,
     pub target_role: Option<&'static str>,
     pub failed: bool,
     pub unmanaged: bool,
-    /// It has failed, and is left as it is.
+    /// The resource has failed, and the cluster does not try to recover it.
     pub blocked: bool,
-    /// Its node is lost.
+    /// Its node has failed and is not fenced yet.
     pub unclean: bool,
-    /// The configuration has it no more.
+    /// The resource is no longer in the configuration.
     pub orphan: bool,
 }
 
@@ -38,37 +38,37 @@ impl Line {
     }
 }
 
-/// A primitive, or a group.
+/// A primitive or a group.
 #[derive(Clone, Debug)]
 pub struct Unit {
     pub group: Option<String>,
     pub lines: Vec<Line>,
-    /// Of a group: as a whole.
+    /// Whether the group as a whole is disabled.
     pub disabled: bool,
 }
 
-/// A service.
+/// One service in the listing.
 #[derive(Clone, Debug)]
 pub struct Entry<'a> {
-    /// Its index; none for an orphan.
+    /// The service's index, or `None` for an orphan.
     pub service: Option<usize>,
     pub set: Option<Set<'a>>,
-    /// One, unless it is a clone.
+    /// Exactly one unit, unless the service is a clone.
     pub units: Vec<Unit>,
     pub disabled: bool,
     pub unmanaged: bool,
 }
 
-/// What a clone has beside its instances.
+/// The properties of a clone as a whole.
 #[derive(Clone, Debug)]
 pub struct Set<'a> {
     pub id: &'a str,
-    /// The id of what is cloned.
+    /// The ID of the cloned resource or group.
     pub of: &'a str,
     pub instances: Instances,
-    /// Its own, or that of what is cloned.
+    /// The target role of the clone, or of the cloned resource.
     pub target_role: Option<&'static str>,
-    /// Nodes that have no instance, as long as instances are missing.
+    /// The nodes without an instance. Empty if the clone has all of its instances.
     pub stopped: Vec<&'a str>,
 }
 
@@ -84,7 +84,7 @@ impl Entry<'_> {
     }
 }
 
-/// By priority, then in the order of the file, and orphans last.
+/// Lists the services by priority and then in file order, with orphans last.
 pub fn entries(seen: &Seen) -> Vec<Entry<'_>> {
     let mut running: BTreeMap<&str, Vec<&InstanceStatus>> = BTreeMap::new();
     seen.status.instances.iter().for_each(|one| running.entry(&one.resource).or_default().push(one));
@@ -98,7 +98,7 @@ pub fn entries(seen: &Seen) -> Vec<Entry<'_>> {
         all.push(Lister { seen, service, told, members, group }.entry(index));
     }
     all.sort_by_key(|entry| entry.service.map(|index| Reverse(seen.rm.services[index].priority)));
-    // Without a configuration that can be read, nobody can tell.
+    // Orphans cannot be identified without a readable configuration.
     let orphan = !seen.rm.hosts.is_empty();
     for (name, instances) in running {
         let line = Line { id: name.into(), agent: "unknown".into(), orphan, ..line(seen, &instances, false) };
@@ -108,7 +108,7 @@ pub fn entries(seen: &Seen) -> Vec<Entry<'_>> {
     all
 }
 
-/// What the instances alone tell.
+/// Builds the parts of a line that depend only on the instances' status.
 fn line(seen: &Seen, instances: &[&InstanceStatus], promotable: bool) -> Line {
     let foremost = instances.iter().max_by_key(|one| one.role);
     let role = foremost.map_or("Stopped", |one| match (one.under_way, one.role) {
@@ -131,7 +131,7 @@ fn line(seen: &Seen, instances: &[&InstanceStatus], promotable: bool) -> Line {
     }
 }
 
-/// The id of the group that it is, or that it clones.
+/// The ID of the group that the service is or clones, if any.
 fn group<'a>(rm: &'a Rm, service: &'a Service) -> Option<&'a str> {
     let first = &rm.resources[service.resources.start].name;
     if service.clone.is_none() {
@@ -153,7 +153,7 @@ impl<'a> Lister<'a> {
     fn entry(mut self, index: usize) -> Entry<'a> {
         let group = self.group;
         if self.service.tree.is_some() && group.is_some() && self.members[0].0.agent == "service" {
-            // It is the group.
+            // The root resource represents the group itself.
             self.members.remove(0);
         }
         let disabled = self.is_off(&self.service.name);
@@ -222,7 +222,8 @@ impl<'a> Lister<'a> {
         Unit { group, lines: self.members.iter().map(member).collect(), disabled }
     }
 
-    /// By a wish, `autostart` or `recovery`. The daemon also calls it disabled where only its first member is.
+    /// Whether a request, `autostart` or `recovery` disabled the service. The daemon also reports it as disabled if only its
+    /// first member is.
     fn is_switched_off(&self) -> bool {
         self.told.is_some_and(|told| told.state == ServiceState::Disabled) && !self.members[0].0.meta.stopped
     }
@@ -242,26 +243,26 @@ impl<'a> Lister<'a> {
     }
 }
 
-/// How many instances are configured, how many of them disabled, and how many blocked.
+/// Counts the configured, disabled and blocked instances.
 pub fn counts(entries: &[Entry]) -> (usize, usize, usize) {
     let count =
         |which: fn(&Line) -> bool| entries.iter().flat_map(Entry::lines).filter(|line| which(line)).count();
     (count(|_| true), count(Line::is_disabled), count(|line| line.blocked))
 }
 
-/// What runs on `node`, as if it ran nowhere else.
+/// The resources that run on `node`, each with only that node listed.
 pub fn on(entries: &[Entry], node: &str) -> Vec<Line> {
     let here =
         entries.iter().flat_map(Entry::lines).filter(|line| line.nodes.iter().any(|name| name == node));
     here.map(|line| Line { nodes: vec![node.to_owned()], ..line.clone() }).collect()
 }
 
-/// Whether a list by nodes leaves something of it out.
+/// Whether the entry has inactive resources, which a listing by node omits.
 pub fn is_lacking(entry: &Entry) -> bool {
     !entry.lines().all(Line::is_active)
 }
 
-/// `migration-threshold` of a resource.
+/// A resource's `migration-threshold`.
 pub fn threshold(seen: &Seen, resource: &str) -> usize {
     let found = seen.rm.resources.iter().find(|other| other.name == resource);
     found.and_then(|resource| resource.meta.threshold).unwrap_or(super::INFINITY)

@@ -1,4 +1,4 @@
-//! The state of services as `crm_mon` shows it, for all commands that do.
+//! Formats the service status like `crm_mon`, for all commands that show it.
 
 mod entries;
 mod seen;
@@ -11,24 +11,24 @@ pub use self::text::{resources, summary, text};
 pub use self::xml::xml;
 pub(crate) use self::xml::{failed_xml, legacy_xml, result_xml};
 
-/// What `crm_mon` names as the stack.
+/// The stack name that `crm_mon` shows.
 const STACK: &str = "plinth";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// A `migration-threshold` that is never reached.
 const INFINITY: usize = 1_000_000;
 
-/// What is shown beside the usual.
+/// Optional sections and layouts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Show {
-    /// `-r`: resources that do not run.
+    /// `-r`: also show inactive resources.
     pub inactive: bool,
-    /// `-f`: how often each has failed on each node.
+    /// `-f`: show each resource's fail count per node.
     pub failcounts: bool,
-    /// `-n`: resources below their nodes.
+    /// `-n`: group resources by node.
     pub by_node: bool,
 }
 
-/// The status, with all of [`Seen::notices`].
+/// The status as JSON, including all of [`Seen::notices`].
 pub fn json(seen: &Seen) -> serde_json::Value {
     let mut all = serde_json::json!(seen.status);
     all["notices"] = seen.notices().into();
