@@ -1,4 +1,4 @@
-//! The program's commands, as it tells them itself.
+//! Discovers the program's commands by running it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,19 +9,19 @@ use anyhow::{Context as _, Result, ensure};
 use crate::help::{Part, Words, parts, words};
 use crate::output;
 
-/// What the program says of its commands.
+/// The program's commands and their help texts.
 #[derive(Debug)]
 pub struct Commands {
-    /// Those with a name of their own, as the tools that they stand for.
+    /// The commands that are installed under their own name, like the stock tools that they replace.
     pub tools: Vec<String>,
-    /// Each command of `plinth --help` with what it does.
+    /// Each command in `plinth --help`, with its summary.
     pub abouts: Vec<(String, String)>,
-    /// The help of each, and of the commands that they have themselves (`plinth iscsi copy`).
+    /// The help text of each command and subcommand (such as `plinth iscsi copy`).
     pub helps: BTreeMap<String, String>,
 }
 
 impl Commands {
-    /// Asks `program`; `scratch` is an empty folder.
+    /// Queries `program`. `scratch` must be an empty directory.
     pub fn ask(program: &Path, scratch: &Path) -> Result<Self> {
         let links = output(Command::new(program).arg("links").arg(scratch))?;
         let name = |path: &str| Path::new(path).file_name()?.to_str().map(str::to_owned);
@@ -37,7 +37,7 @@ impl Commands {
         for (name, _) in &abouts {
             let text = help(program, &[name])?;
             let key = if tools.contains(name) { name.clone() } else { format!("plinth {name}") };
-            // Those that a tool of tgt's or RHCS's lists have no help of their own.
+            // The subcommands of the tgt and RHCS tools have no separate help.
             for sub in words(name, &text).commands.iter().filter(|_| !tools.contains(name)) {
                 if sub != "help" {
                     helps.insert(format!("{key} {sub}"), help(program, &[name, sub])?);
@@ -52,14 +52,14 @@ impl Commands {
         Ok(Commands { tools, abouts, helps })
     }
 
-    /// The help of `command` and of its own commands.
+    /// The help texts of `command` and its subcommands.
     pub fn helps_of(&self, command: &str) -> Vec<(String, String)> {
         let below = format!("{command} ");
         let own = |name: &String| name == command || (command != "plinth" && name.starts_with(&below));
         self.helps.iter().filter(|(name, _)| own(name)).map(|(n, t)| (n.clone(), t.clone())).collect()
     }
 
-    /// What can be typed after each.
+    /// The completions of each command.
     pub fn words(&self) -> BTreeMap<String, Words> {
         let words = |(name, text): (&String, &String)| {
             let typed = name.rsplit(' ').next().unwrap_or(name);
@@ -69,7 +69,7 @@ impl Commands {
     }
 }
 
-/// Some tools know `-h` alone, and some say how they are used only when they are called wrongly.
+/// Returns a command's help text. Some tools accept only `-h`, and some print their usage only after a usage error.
 fn help(program: &Path, command: &[&str]) -> Result<String> {
     let mut said = String::new();
     for option in ["--help", "-h"] {
@@ -79,7 +79,7 @@ fn help(program: &Path, command: &[&str]) -> Result<String> {
             break;
         }
     }
-    // Those of lvm2 begin as manual pages do.
+    // The help of the lvm2 commands starts like a manual page.
     let title = format!("{} - ", command.join(" "));
     let signs = ["usage", "iscsiadm -m", "available lvm commands"];
     Some(said)

@@ -1,4 +1,4 @@
-//! Completions for bash, out of help texts.
+//! Generates bash completions from help texts.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,8 @@ _plinth() {
 }
 "#;
 
-/// The script for `commands`, each with what can follow it, and `tools`, the names that it is for.
+/// Generates the completion script. `commands` maps each command to its completions, and `tools` lists the names to register it
+/// for.
 pub fn bash(commands: &BTreeMap<String, Words>, tools: &[String]) -> String {
     let mut out = String::from("# Completions for plinth and its tools, made from their help.\n\n");
     out.push_str("declare -gA _plinth_words=(\n");
@@ -36,7 +37,7 @@ pub fn bash(commands: &BTreeMap<String, Words>, tools: &[String]) -> String {
     }
     out.push_str(")\n");
     out.push_str(FUNCTION);
-    // Where nothing fits, the names of files do.
+    // If nothing matches, complete file names.
     out.push_str(&format!("\ncomplete -o bashdefault -o default -F _plinth {}\n", tools.join(" ")));
     out
 }
@@ -48,7 +49,7 @@ mod tests {
     use super::*;
     use crate::help::words;
 
-    /// What bash offers for `line`, whose last word is being typed.
+    /// Returns the completions that bash offers for the last word of `line`.
     fn offered(line: &[&str]) -> String {
         let helps = [
             ("plinth", "Commands:\n  status  shows\n  tgtadm  administers\n  iscsi   reads\n"),

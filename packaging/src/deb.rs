@@ -62,7 +62,7 @@ fn add_control(package: &Package, architecture: &str) -> Result<()> {
     Ok(())
 }
 
-/// The newest version of libc's symbols that the program names, in what `readelf --version-info` says.
+/// Returns the newest glibc symbol version that the program needs, from the output of `readelf --version-info`.
 fn libc_version(said: &str) -> Option<String> {
     let minor = |word: &str| word.strip_prefix("GLIBC_2.")?.split('.').next()?.parse::<u32>().ok();
     said.split_whitespace().filter_map(minor).max().map(|minor| format!("2.{minor}"))

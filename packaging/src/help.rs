@@ -1,42 +1,43 @@
-//! What a command says when it is asked for help, as the parts of a page and as words to complete.
+//! Parses a command's help text into manual page sections and completion words.
 //!
-//! Each command lays its help out as the tool does that it stands for. They have in common that an option's line begins with
-//! a dash, and that what explains it is right of it, or further in below it.
+//! Each command formats its help like the stock tool that it replaces. In all of them, an option's line starts with a dash, and
+//! its description is either to the right or indented below.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A part of a help text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// `Options:`
+    /// A heading, such as `Options:`.
     Heading(String),
-    /// An option, an argument or a command, and what it is for, by paragraphs.
+    /// An option, argument or subcommand, and the paragraphs of its description.
     Entry(String, Vec<String>),
     /// A paragraph's lines.
     Text(Vec<String>),
 }
 
-/// What can be typed after a command.
+/// The words that can follow a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Words {
-    /// Its options.
+    /// The command's options.
     pub options: BTreeSet<String>,
-    /// Its own commands.
+    /// The command's subcommands.
     pub commands: BTreeSet<String>,
-    /// What may follow an option, where the help names at least two such words.
+    /// The values of each option for which the help names at least two.
     pub values: BTreeMap<String, BTreeSet<String>>,
 }
 
-/// From this column on, a dash begins an item of a list and no option.
+/// From this column on, a dash starts a list item rather than an option.
 const EXPLANATIONS: usize = 10;
 
-/// Columns from the left edge; a tab leads to the next multiple of eight.
+/// The indentation in columns, with tab stops at multiples of eight.
 fn indent(line: &str) -> usize {
     let blanks = line.chars().take_while(|c| c.is_whitespace());
     blanks.fold(0, |at, c| if c == '\t' { (at / 8 + 1) * 8 } else { at + 1 })
 }
 
-/// A term and its explanation, which a tab or two blanks part. In a list of words one blank may have to do.
+/// Splits a line into a term and its description at a tab or two spaces. In a list of commands or arguments, one space may be the
+/// only separator.
 fn split(line: &str, of_words: bool) -> (&str, &str) {
     let line = line.trim();
     let wide = [line.find("  "), line.find('\t')].into_iter().flatten().min();
@@ -51,11 +52,11 @@ fn split(line: &str, of_words: bool) -> (&str, &str) {
     (&line[..end], line[end..].trim().trim_start_matches("-- "))
 }
 
-/// The parts of `text`.
+/// Splits `text` into parts.
 pub fn parts(text: &str) -> Vec<Part> {
     let mut parts: Vec<Part> = Vec::new();
     let mut of_words = false;
-    // Where the present entry's term stands.
+    // The indentation of the current entry's term.
     let mut entry = None;
     let mut after_gap = true;
     for line in text.lines() {
@@ -97,7 +98,7 @@ pub fn parts(text: &str) -> Vec<Part> {
     parts
 }
 
-/// What can be typed after `command`, by its help.
+/// Extracts the completions for `command` from its help text.
 pub fn words(command: &str, text: &str) -> Words {
     let mut words = Words::default();
     for part in parts(text) {
@@ -109,7 +110,7 @@ pub fn words(command: &str, text: &str) -> Words {
     for token in text.split(|c| breaks(c) || "[]".contains(c)) {
         words.options.extend(option(token).map(str::to_owned));
     }
-    // What stands in brackets is a placeholder.
+    // Words in brackets are placeholders, so brackets are not separators here.
     for line in
         text.lines().map(|l| split(l, false).0).filter(|l| l.starts_with('-') || l.starts_with(command))
     {
@@ -127,12 +128,12 @@ pub fn words(command: &str, text: &str) -> Words {
     words
 }
 
-/// `update` of `update [<file>]`; none of an option or a placeholder.
+/// Extracts `update` from `update [<file>]`. Returns `None` for an option or a placeholder.
 fn first_word(term: &str) -> Option<&str> {
     term.split_whitespace().next().filter(|w| w.starts_with(|c: char| c.is_ascii_lowercase()))
 }
 
-/// `--size` of `--size=<n>`, `-p` of `-p`.
+/// Extracts an option's name: `--size` from `--size=<n>`, or `-p` from `-p`.
 fn option(token: &str) -> Option<&str> {
     let name = token.trim_start_matches('-');
     let dashes = token.len() - name.len();

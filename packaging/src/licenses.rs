@@ -1,4 +1,4 @@
-//! The licences of the crates that are part of the program: they ask to be handed on with it.
+//! Collects the licenses of the crates linked into the program, which must be distributed with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use cargo_metadata::{DependencyKind, MetadataCommand, PackageId};
 
-/// The text of all of them.
+/// Returns the combined license texts of all dependencies.
 pub fn of_dependencies(repository: &Path) -> Result<String> {
     let metadata = MetadataCommand::new()
         .manifest_path(repository.join("Cargo.toml"))

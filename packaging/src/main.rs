@@ -1,7 +1,7 @@
-//! `cargo deb` and `cargo rpm`: Plinth as a package, from this repository alone.
+//! `cargo deb` and `cargo rpm`: build Plinth's packages from this repository alone.
 //!
-//! The program is built, asked for the help of its commands, which becomes manual pages and completions, and packed with the
-//! units and scripts of this folder. What is where afterwards is in docs/start/install.md.
+//! This tool builds the program, generates manual pages and completions from its help texts, and packs them with the systemd
+//! units and scripts in this directory. docs/start/install.md lists the installed files.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod commands;
@@ -128,7 +128,7 @@ fn build(repository: &Path) -> Result<PathBuf> {
     path.map(PathBuf::from).context("cargo did not say where the program is")
 }
 
-/// The standard output of a program that has to succeed.
+/// Runs a program and returns its standard output. Fails if the program does.
 fn output(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("cannot start {command:?}"))?;
     if !output.status.success() {

@@ -1,19 +1,19 @@
-//! Manual pages out of help texts (groff_man(7)).
+//! Generates manual pages (groff_man(7)) from help texts.
 
 use crate::help::{Part, parts};
 
-/// A command as the manual knows it.
+/// The command that a manual page describes.
 #[derive(Clone, Copy, Debug)]
 pub struct Subject<'a> {
     /// The page's name.
     pub page: &'a str,
-    /// As it is typed.
+    /// The command as the user types it.
     pub command: &'a str,
-    /// What it does, in a line.
+    /// A one-line summary.
     pub about: &'a str,
 }
 
-/// The page of `subject`; `texts` are its help and those of its own commands, each with what is typed for it.
+/// Generates the page for `subject`. `texts` pairs the command and each of its subcommands with its help text.
 pub fn page(subject: Subject<'_>, version: &str, texts: &[(String, String)]) -> String {
     let mut out = format!(
         ".TH {} 8 \"\" \"Plinth {version}\" \"Plinth\"\n.SH NAME\n{} \\- {}\n",
@@ -39,7 +39,7 @@ fn add(out: &mut String, part: &Part, command: &str) {
         Part::Entry(term, about) => {
             out.push_str(&format!(".TP\n\\fB{}\\fR\n", escaped(term)));
             for (at, paragraph) in about.iter().enumerate() {
-                // Further paragraphs stay below the term.
+                // Keep further paragraphs indented under the term.
                 out.push_str(if at == 0 { "" } else { ".IP\n" });
                 out.push_str(&line(paragraph));
             }
@@ -47,7 +47,7 @@ fn add(out: &mut String, part: &Part, command: &str) {
         Part::Text(lines) => {
             out.push_str(".PP\n");
             for (at, text) in lines.iter().enumerate() {
-                // Each way to call it has a line of its own; prose is filled.
+                // Each usage form gets its own line, whereas prose is reflowed.
                 let called = text.starts_with(command.rsplit(' ').next().unwrap_or(command));
                 out.push_str(if at > 0 && called { ".br\n" } else { "" });
                 out.push_str(&line(text));
@@ -56,7 +56,7 @@ fn add(out: &mut String, part: &Part, command: &str) {
     }
 }
 
-/// A line of text that is none of groff's requests.
+/// Escapes a line of text so that groff does not treat it as a request.
 fn line(text: &str) -> String {
     let text = escaped(text);
     let guard = if text.starts_with(['.', '\'']) { "\\&" } else { "" };

@@ -1,4 +1,4 @@
-//! What a package is, in any format: its files, its words and its scripts.
+//! The contents that all package formats share: files, description and scripts.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -12,14 +12,14 @@ use crate::manual::{self, Subject};
 use crate::{completions, licenses, output};
 
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The functions of shell that the scripts of each format call.
+/// The shell functions that each format's maintainer scripts call.
 pub const EVENTS: &str = include_str!("../scripts/events.sh");
-/// A line, and paragraphs.
+/// A summary line, followed by paragraphs.
 const DESCRIPTION: &str = include_str!("../description");
 const NAMES: &str = "plinth-names";
 
-/// Files and folders of the repository, each with where it goes; into that folder where it ends with a slash. What is below /etc is
-/// the administrator's to change.
+/// Files and directories of the repository, each with its destination. A destination that ends with a slash is the parent
+/// directory. Files under /etc are configuration that the administrator may edit.
 const FILES: &[(&str, &str)] = &[
     ("packaging/systemd/plinthd.service", "usr/lib/systemd/system/"),
     ("packaging/systemd/plinthd.socket", "usr/lib/systemd/system/"),
@@ -46,20 +46,20 @@ const FILES: &[(&str, &str)] = &[
     ("LICENSE", "usr/share/doc/plinth/"),
 ];
 
-/// All that a format is made of.
+/// The input for building a package in any format.
 pub struct Package {
     pub tree: Tree,
     /// The files of the separate package with the symbols.
     pub symbols: Tree,
-    /// The names that other packages may have, too.
+    /// The tool names that other packages may also provide.
     pub tools: Vec<String>,
     pub revision: u32,
-    /// Not to be compressed.
+    /// Whether to skip compression.
     pub is_plain: bool,
 }
 
 impl Package {
-    /// `template` with what all formats say alike, and `description` as this one writes that.
+    /// Fills in the fields of `template` that all formats share. `description` formats each line of the description.
     pub fn fill(&self, template: &str, description: fn(&str) -> String) -> String {
         let (summary, rest) = DESCRIPTION.split_once('\n').unwrap_or_default();
         template
@@ -69,14 +69,14 @@ impl Package {
             .replace("@DESCRIPTION@", &rest.lines().map(description).collect::<Vec<_>>().join("\n"))
     }
 
-    /// Where another package may put a tool with the name of one of ours.
+    /// The paths at which another package may install a tool with the same name as one of Plinth's.
     pub fn contested(&self) -> impl Iterator<Item = String> {
         self.tools
             .iter()
             .flat_map(|tool| ["/sbin", "/usr/sbin", "/usr/bin"].map(|dir| format!("{dir}/{tool}")))
     }
 
-    /// The paths, from `/`, of those entries that pass `test`, which is one of find(1); sorted.
+    /// The sorted absolute paths of the entries that match `test`, a find(1) expression.
     pub fn paths(&self, test: &[&str]) -> Result<Vec<String>> {
         let mut find = Command::new("find");
         let found =
@@ -87,7 +87,7 @@ impl Package {
     }
 }
 
-/// The package's folder while it is made.
+/// The package's staging directory.
 pub struct Tree(pub PathBuf);
 
 impl Tree {
@@ -99,7 +99,7 @@ impl Tree {
         Ok(to)
     }
 
-    /// A file, or a folder with all that is in it.
+    /// Copies a file, or a directory recursively.
     fn copy(&self, from: &Path, to: &str) -> Result<()> {
         let named = || from.display().to_string();
         let known = fs::metadata(from).with_context(named)?;
@@ -120,14 +120,14 @@ impl Tree {
         symlink(to, &at).with_context(|| at.display().to_string())
     }
 
-    /// A file that is kept compressed.
+    /// Writes a gzip-compressed file.
     fn write_gz(&self, path: &str, text: &str) -> Result<()> {
         let plain = self.write(path, 0o644, text)?;
         output(Command::new("gzip").args(["-9n"]).arg(plain)).map(drop)
     }
 }
 
-/// Lays the files out in `dir`, which is empty; gives them with the names of the tools.
+/// Stages the files in the empty directory `dir`. Returns the tree and the tool names.
 pub fn lay_out(repository: &Path, program: &Path, dir: &Path) -> Result<(Tree, Vec<String>)> {
     let tree = Tree(dir.join("tree"));
     let commands = Commands::ask(program, &dir.join("links"))?;
@@ -135,7 +135,7 @@ pub fn lay_out(repository: &Path, program: &Path, dir: &Path) -> Result<(Tree, V
     tree.copy(program, "usr/bin/plinth")?;
     tree.link("usr/sbin/plinthd", "../bin/plinth")?;
     tools.iter().try_for_each(|tool| tree.link(&format!("usr/lib/plinth/{tool}"), "../../bin/plinth"))?;
-    // Pacemaker calls a resource agent by its file.
+    // Pacemaker runs each resource agent as an executable file.
     for agent in ["drbd", "Filesystem"] {
         let script = format!("#!/bin/sh\nexec /usr/bin/plinth ocf-{} \"$@\"\n", agent.to_lowercase());
         tree.write(&format!("usr/lib/ocf/resource.d/plinth/{agent}"), 0o755, script)?;
@@ -146,7 +146,7 @@ pub fn lay_out(repository: &Path, program: &Path, dir: &Path) -> Result<(Tree, V
     }
     tree.write_gz("usr/share/doc/plinth/libraries", &licenses::of_dependencies(repository)?)?;
     add_help(&tree, &commands)?;
-    // Whatever the umask is.
+    // Make the permissions independent of the umask.
     output(Command::new("chmod").args(["-R", "u=rwX,go=rX"]).arg(&tree.0))?;
     Ok((tree, tools))
 }
@@ -157,7 +157,7 @@ fn add_help(tree: &Tree, commands: &Commands) -> Result<()> {
     for (name, about) in std::iter::once(main).chain(subjects) {
         let is_tool = commands.tools.iter().any(|t| t == name);
         let command = if is_tool || name == "plinth" { name.to_owned() } else { format!("plinth {name}") };
-        // The tools' pages have names of their own too: those of the packages that they stand for may be installed.
+        // Prefix the tools' pages too, because the stock packages may be installed with pages of the same name.
         let page = if name.starts_with("plinth") { name.to_owned() } else { format!("plinth-{name}") };
         let subject = Subject { page: &page, command: &command, about };
         let text = manual::page(subject, VERSION, &commands.helps_of(&command));
@@ -169,7 +169,7 @@ fn add_help(tree: &Tree, commands: &Commands) -> Result<()> {
     let text = manual::page(subject, VERSION, &[(NAMES.to_owned(), help)]);
     tree.write_gz(&format!("usr/share/man/man8/{NAMES}.8"), &text)?;
     let mut names = vec!["plinth".to_owned()];
-    // Other packages have files for these: bash-completion, drbd-utils, pcs and crmsh.
+    // Other packages ship completions for these tools: bash-completion, drbd-utils, pcs and crmsh.
     let is_theirs = |tool: &str| {
         ["iscsiadm", "drbdadm", "pcs", "crm"].contains(&tool)
             || ["lv", "pv", "vg"].iter().any(|begin| tool.starts_with(begin))

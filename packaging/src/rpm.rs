@@ -1,4 +1,4 @@
-//! The RPM.
+//! The RPM package.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use crate::package::{EVENTS, Package, Tree, VERSION};
 pub fn pack(package: &Package, work: &Path, out: &Path) -> Result<PathBuf> {
     let architecture = output(Command::new("rpm").args(["--eval", "%{_arch}"]))
         .context("rpm and rpmbuild are needed (Debian's package rpm, or rpm-build)")?;
-    // Other folders are the system's.
+    // All other directories belong to the system.
     let folders = package.paths(&["-type", "d"])?.into_iter().filter(|path| path.contains("/plinth"));
     let files = package.paths(&["!", "-type", "d"])?.into_iter().map(|path| entry(&path));
     let entries: Vec<String> = folders.map(|path| format!("%dir \"{path}\"")).chain(files).collect();
@@ -45,7 +45,7 @@ pub fn pack(package: &Package, work: &Path, out: &Path) -> Result<PathBuf> {
     build("plinth", &spec, &package.tree)
 }
 
-/// A line of `%files`.
+/// Formats a line of `%files`.
 fn entry(path: &str) -> String {
     let kind = match path.strip_prefix("/usr/share/doc/plinth/") {
         Some("LICENSE" | "libraries.gz") => "%license ",

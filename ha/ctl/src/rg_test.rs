@@ -1,4 +1,5 @@
-//! `rg_test`: the services of a cluster.conf as they are read, and the order in which one would start or stop. No agent is run.
+//! `rg_test`: shows how the services of a cluster.conf are parsed, and the order in which a service would start or stop. It runs
+//! no agents.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -53,7 +54,7 @@ enum Operation {
     Stop,
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let done = match arguments::<Arguments>(args, t) {
         Ok(Arguments { mode: Mode::Test(Wanted { operation: Some(_), .. }), .. }) => {
@@ -96,7 +97,7 @@ fn show(wanted: &Wanted, as_json: bool, t: &mut Terminal<'_>) -> Result<(), Stop
     Ok(())
 }
 
-/// `fs:data`
+/// A resource's label, such as `fs:data`.
 fn label(rm: &Rm, resource: &Resource) -> String {
     match resource.definition.map(|index| &rm.definitions[index]) {
         Some(definition) => format!("{}:{}", definition.element, definition.name),
@@ -146,7 +147,7 @@ fn definition(definition: &Definition) -> String {
     text + "\n"
 }
 
-/// `title { name = "value"; inner }`, on lines of their own.
+/// Formats `title { name = "value"; inner }`, with one item per line.
 fn block(title: &str, attributes: &[(String, String)], inner: &str) -> String {
     let attributes: String =
         attributes.iter().map(|(name, value)| format!("  {name} = \"{value}\";\n")).collect();
@@ -175,7 +176,7 @@ fn tree(rm: &Rm, service: &Service) -> String {
     }
 }
 
-/// The first of `resources`, with those of the others that are in it.
+/// Formats the first of `resources`, with its descendants nested inside.
 fn branch(rm: &Rm, resources: Range<usize>) -> String {
     let (top, end) = (&rm.resources[resources.start], resources.end);
     let children = resources.clone().filter(|&index| rm.resources[index].needs == Some(resources.start));

@@ -1,4 +1,4 @@
-//! `plinth service`: where a service runs or would run, and why; restarts of the daemon that leave services alone.
+//! `plinth service`: explains where a service runs or would run, and allows daemon restarts that leave services running.
 
 use std::path::{Path, PathBuf};
 
@@ -59,7 +59,7 @@ enum Command {
     },
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let Arguments { command, json } = match arguments(args, t) {
         Ok(arguments) => arguments,
@@ -192,7 +192,7 @@ fn show(explained: &Explained, mut all: Value, as_json: bool, t: &mut Terminal<'
     Ok(())
 }
 
-/// All that `state` asks for is done, and then `nodes` are lost.
+/// Simulates carrying out the plan for `state`, followed by the failure of `nodes`.
 fn after_death(rm: &Rm, state: &State, nodes: &[String]) -> Result<State, Stop> {
     let mut after = state.clone();
     after.carry_out(&plan(rm, state));
@@ -203,7 +203,8 @@ fn after_death(rm: &Rm, state: &State, nodes: &[String]) -> Result<State, Stop> 
     Ok(after)
 }
 
-/// The services of the file at `path`, and what there is to say of it as JSON. Where no JSON is wanted, that was said.
+/// Parses the services in the file at `path`, and returns them with the diagnostics as JSON. Unless `as_json` is set, it also
+/// prints the diagnostics.
 pub fn services(path: &Path, as_json: bool, t: &mut Terminal<'_>) -> Result<(Rm, Value), Stop> {
     let (rm, problems, notes, warnings) = match ha_conf::rm::read(&read(path)?) {
         Ok(Reading { rm, notes, warnings }) => (Some(rm), Vec::new(), notes, warnings),
@@ -220,7 +221,7 @@ pub fn services(path: &Path, as_json: bool, t: &mut Terminal<'_>) -> Result<(Rm,
     Ok((rm.ok_or(Stop::said(1))?, found))
 }
 
-/// The service that `name` is, or is part of.
+/// The index of the service that is named `name` or contains a resource of that name.
 pub fn find(rm: &Rm, name: &str) -> Result<usize, Stop> {
     let service = rm.named(name).map(|resources| rm.resources[resources.start].service);
     service.ok_or_else(|| no_service(rm, name).into())

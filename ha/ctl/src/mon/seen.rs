@@ -1,4 +1,4 @@
-//! What the daemon says of services, together with the configuration that it says it of.
+//! The service status from the daemon, combined with the configuration to which it refers.
 
 use std::collections::BTreeSet;
 
@@ -12,30 +12,30 @@ use tool::{QUICK, Stop, time};
 
 use crate::ask;
 
-/// pacemaker's exit code where there is no cluster to ask.
+/// Pacemaker's exit code if no cluster can be reached.
 pub const NOT_CONNECTED: i32 = 102;
-/// How often both are asked for while the configuration changes between the two questions.
+/// How many times to fetch the status and configuration if the configuration changes between the two requests.
 const TRIES: usize = 3;
 
-/// Services at one moment.
+/// A snapshot of the services.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// What there should be.
+    /// The configured services.
     pub rm: Rm,
-    /// What there is.
+    /// Their actual state.
     pub status: Status,
-    /// When, seconds since 1970.
+    /// The time of the snapshot, as a Unix timestamp.
     pub now_unix: u64,
-    /// `@id` of each of [`Rm::locations`]; empty where it has none.
+    /// The `@id` of each entry in [`Rm::locations`], or an empty string if it has none.
     pub location_ids: Vec<String>,
-    /// Ids of the elements that have `target-role="Stopped"` themselves; [`Rm`] has it in their primitives alone.
+    /// The IDs of the elements that themselves set `target-role="Stopped"`. [`Rm`] records this only on their primitives.
     pub stopped_ids: BTreeSet<String>,
-    /// `stop-all-resources`, which [`Rm`] has in the same way.
+    /// Whether `stop-all-resources` is set. [`Rm`] also records this only on the primitives.
     pub stops_all: bool,
 }
 
 impl Seen {
-    /// Asks the daemon; [`NOT_CONNECTED`] where there is none that runs services.
+    /// Queries the daemon. Fails with [`NOT_CONNECTED`] if no daemon is running services.
     pub fn ask(root: &Root) -> Result<Seen, Stop> {
         Seen::call(root).map_err(|e| {
             let code = if ask::is_absent(&e) { NOT_CONNECTED } else { 1 };
@@ -48,7 +48,7 @@ impl Seen {
         loop {
             let status: Status = tool::view(root, op::STATUS)?;
             let text: String = match tool::ask(root, op::CONFIGURATION, &json!({}), QUICK) {
-                // Who may only look is not told the passwords in it.
+                // Read-only users get an outline of the configuration, without its passwords.
                 Err(CallError::NoDaemon { .. }) => tool::view(root, op::OUTLINE)?,
                 text => text?,
             };
@@ -60,7 +60,8 @@ impl Seen {
         }
     }
 
-    /// Now, with the cluster.conf `text`. Where that has mistakes, there are no resources, and a notice says so.
+    /// Builds a snapshot at the current time from the cluster.conf `text`. If `text` is invalid, the snapshot has no resources,
+    /// and a notice explains why.
     pub fn of(text: &str, mut status: Status) -> Seen {
         let now_unix = time::now();
         match ha_conf::rm::read(text) {
@@ -76,7 +77,7 @@ impl Seen {
         }
     }
 
-    /// What an admin should know first: what the daemon says, and what moves have left behind. Each stays on its line.
+    /// What an administrator should read first: the daemon's notices, and constraints left by moves. Each is a single line.
     pub fn notices(&self) -> Vec<String> {
         let is_of_a_move = |(id, location): &(&str, &Location)| {
             location.expires_unix.is_some() || id.starts_with("cli-prefer-") || id.starts_with("cli-ban-")
@@ -85,14 +86,14 @@ impl Seen {
         self.status.notices.iter().cloned().chain(moves).map(|text| shown(&text).into_owned()).collect()
     }
 
-    /// Those that count now, with their ids.
+    /// The location constraints that have not expired, with their IDs.
     pub(super) fn locations(&self) -> impl Iterator<Item = (&str, &Location)> {
         let id = |n: usize| self.location_ids.get(n).map_or("", String::as_str);
         let all = self.rm.locations.iter().enumerate().map(move |(n, location)| (id(n), location));
         all.filter(|(_, location)| location.expires_unix.is_none_or(|end| end > self.now_unix))
     }
 
-    /// The name that a constraint has for what begins with `resource`.
+    /// The name by which a constraint refers to `resource`: the service's name if it is the service's first resource.
     pub(super) fn subject(&self, resource: usize) -> &str {
         let service = self.rm.service_of(resource);
         if service.resources.start == resource { &service.name } else { &self.rm.resources[resource].name }
@@ -119,14 +120,14 @@ impl Seen {
         self.status.nodes.iter().find(|node| node.name == name)
     }
 
-    /// The service that `name` is, or is part of.
+    /// The service that is named `name` or contains a resource of that name.
     pub(crate) fn service(&self, name: &str) -> Option<&ServiceStatus> {
         let find = |name: &str| self.status.services.iter().find(|service| service.name == name);
         let whole = ["", "service:", "vm:"].iter().find_map(|kind| find(&format!("{kind}{name}")));
         whole.or_else(|| find(&self.rm.service_of(self.rm.named(name)?.start).name))
     }
 
-    /// Whether a service goes on without some of its resources that are wanted.
+    /// Whether a service is started although some of its enabled resources are not running.
     pub(crate) fn is_partial(&self, service: &ServiceStatus) -> bool {
         let runs = |name: &str| self.status.instances.iter().any(|instance| instance.resource == name);
         let all = self.rm.named(&service.name).map_or(&[][..], |range| &self.rm.resources[range]);

@@ -1,4 +1,4 @@
-//! The layout of pacemaker 2.1.
+//! Text output in the layout of Pacemaker 2.1.
 
 use std::fmt::Write;
 use std::ops::Range;
@@ -17,12 +17,12 @@ const MAINTENANCE: &str = "
   The cluster will not attempt to start, stop or recover services
 ";
 
-/// Items below a heading.
+/// A bulleted list under a heading.
 #[derive(Default)]
 struct List(String);
 
 impl List {
-    /// The tabs between `columns` are the only control characters that get through.
+    /// Appends an item. The tabs between `columns` are the only control characters that reach the output.
     fn columns(&mut self, depth: usize, columns: &[&str]) {
         let columns: Vec<_> = columns.iter().map(|text| shown(text)).collect();
         let _ = writeln!(self.0, "{:1$}* {2}", "", 2 * depth, columns.join("\t"));
@@ -40,14 +40,14 @@ impl List {
     }
 }
 
-/// A key by which `n9` comes before `n10`.
+/// A natural sort key, which orders `n9` before `n10`.
 fn naturally(name: &str) -> Vec<(usize, Vec<u8>)> {
     let parts = name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit());
     let rank = |part: &[u8]| if part[0].is_ascii_digit() { b'0' } else { part[0].to_ascii_lowercase() };
     parts.map(|part| (usize::from(rank(part)) << 16 | part.len(), part.to_ascii_lowercase())).collect()
 }
 
-/// All of `crm_mon -1`.
+/// The complete output of `crm_mon -1`.
 pub fn text(seen: &Seen, show: Show) -> String {
     let all = entries(seen);
     let mut notices = List::default();
@@ -80,17 +80,17 @@ pub fn text(seen: &Seen, show: Show) -> String {
     text
 }
 
-/// `Cluster Summary` and `Node List`.
+/// The `Cluster Summary` and `Node List` sections.
 pub fn summary(seen: &Seen) -> String {
     let all = entries(seen);
     header(seen, &all) + &nodes(seen, &all)
 }
 
-/// The items of the list of resources: of all of them, or of `only` these within their group or clone.
+/// The items of the resource list. `only` restricts the list to those resources, shown within their group or clone.
 pub fn resources(seen: &Seen, inactive: bool, only: Option<Range<usize>>) -> String {
     let mut all = entries(seen);
     if let Some(own @ [first, ..]) = only.map(|only| &seen.rm.resources[only]) {
-        // An instance of a unique clone has its number behind the name.
+        // Instances of a unique clone have their number appended to the name.
         let is_own = |line: &Line| {
             own.iter().any(|r| {
                 line.id.strip_prefix(&r.name).is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
@@ -106,7 +106,7 @@ fn plural(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
-/// ` (a, b)` of those that hold.
+/// Formats the flags that are set as ` (a, b)`.
 fn flags(all: &[(bool, &str)]) -> String {
     let words: Vec<&str> = all.iter().filter(|(holds, _)| *holds).map(|(_, word)| *word).collect();
     if words.is_empty() { String::new() } else { format!(" ({})", words.join(", ")) }
@@ -230,7 +230,7 @@ fn unit(list: &mut List, depth: usize, entry: &Entry, unit: &Unit, inactive: boo
     visible.into_iter().for_each(|one| line(list, depth + 1, one));
 }
 
-/// The role of an instance about which there is nothing else to say.
+/// The role of an instance that has no special condition, and so can be listed in short form.
 fn plain_role(unit: &Unit) -> Option<&'static str> {
     let role = unit.lines.first()?.role;
     let is_plain = |one: &Line| one.role == role && !(one.failed || one.unmanaged || one.unclean);
@@ -285,7 +285,7 @@ fn failcounts(seen: &Seen) -> List {
     list
 }
 
-/// pacemaker's word for an end without an exit code.
+/// Pacemaker's term for an operation that ended without an exit code.
 pub(super) fn unfinished(code: Code) -> Option<&'static str> {
     match code {
         Code::Late => Some("Timed Out"),
@@ -294,7 +294,7 @@ pub(super) fn unfinished(code: Code) -> Option<&'static str> {
     }
 }
 
-/// What has failed where, how and when. It has the agent's words as they came.
+/// Describes what failed, on which node, how and when. The agent's message is included verbatim.
 pub fn failure(one: &FailureStatus) -> String {
     let what = match (one.operation, one.interval_ms) {
         (Operation::Monitor, 0) => "probe".to_owned(),
@@ -311,7 +311,7 @@ pub fn failure(one: &FailureStatus) -> String {
     format!("{} {what} on {} {how} at {}{after}", one.resource, one.node, time::ctime(one.unix))
 }
 
-/// `1m30.500s`
+/// Formats a duration, such as `1m30.500s`.
 fn interval(mut ms: u64) -> String {
     let mut text = String::new();
     for (letter, each) in [('d', 86_400_000), ('h', 3_600_000), ('m', 60_000)] {

@@ -1,4 +1,4 @@
-//! The XML of pacemaker 2.1, which exporters read. It always has inactive resources and fail counts.
+//! XML output in the format of Pacemaker 2.1, which exporters parse. It always includes inactive resources and fail counts.
 
 use std::collections::BTreeMap;
 
@@ -12,26 +12,26 @@ use super::text::unfinished;
 use super::{NOT_CONNECTED, STACK, Seen, Show, VERSION};
 use crate::element::Element;
 
-/// Of the schema that it keeps to.
+/// The version of the schema that the output follows.
 const API_VERSION: &str = "2.25";
 
-/// `crm_mon --output-as=xml`
+/// The output of `crm_mon --output-as=xml`.
 pub fn xml(seen: &Seen, show: Show) -> String {
     result_xml(seen, show, "crm_mon --output-as=xml")
 }
 
-/// The same, as the answer to the command line `request`.
+/// The XML output, with `request` as the command line that it reports.
 pub fn result_xml(seen: &Seen, show: Show, request: &str) -> String {
     let status = Element::new("status").with("code", 0).with("message", "OK");
     result(request).holding(sections(seen, show)).holding([status]).to_string()
 }
 
-/// `crm_mon -X`
+/// The output of `crm_mon -X`.
 pub fn legacy_xml(seen: &Seen, show: Show) -> String {
     Element::new("crm_mon").with("version", VERSION).holding(sections(seen, show)).to_string()
 }
 
-/// The answer to `request` where there is no state to show.
+/// The XML error output for `request` if the status is unavailable.
 pub fn failed_xml(stop: &Stop, request: &str) -> String {
     let message = if stop.code == NOT_CONNECTED { "Not connected" } else { "Error occurred" };
     let errors =
@@ -170,7 +170,7 @@ fn resource(seen: &Seen, line: &Line) -> Element {
         .holding(line.nodes.iter().map(place))
 }
 
-/// What runs on a node or has failed there, with the operations that are kept: the last failure, and what brought it up.
+/// The resources that run or have failed on a node, with the retained operations: the last failure, and the start or promotion.
 fn history(seen: &Seen, all: &[Entry], node: &str) -> Option<Element> {
     let here = entries::on(all, node);
     let running = seen.status.instances.iter().filter(|one| one.node == node);
@@ -206,7 +206,8 @@ fn operation(task: Operation, took_ms: u64, code: Code) -> Element {
         .with("queue-time", "0ms")
 }
 
-/// None where it was found running, and where a start cannot be told from a demotion.
+/// The start or promotion that gave an instance its role. `None` if it was found running, or if a start cannot be distinguished
+/// from a demotion.
 fn ascent(seen: &Seen, one: &InstanceStatus) -> Option<Element> {
     let clone = seen.rm.service_of(seen.rm.named(&one.resource)?.start).clone;
     let task = match one.role? {
