@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line arguments of `plinth demo`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -89,7 +89,7 @@ pub enum Verb {
 }
 
 impl Arguments {
-    /// What clap cannot say.
+    /// Checks the constraints that clap cannot express.
     pub fn checked(self) -> Result<Self, clap::Error> {
         let wrong = match (&self.verb, self.cluster) {
             (Some(_), Some(_)) => "--cluster starts a cluster; give commands to it in another terminal",

@@ -1,4 +1,4 @@
-//! `plinth demo --cluster`: the process that has the machines, carries the plan out on them, and answers the other commands.
+//! `plinth demo --cluster`: the process that owns the demo machines, runs the plan on them, and serves the other demo commands.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,14 +17,14 @@ use crate::plan::{self, Settings, Shape, Step, Work};
 use crate::process::QUICK;
 use crate::room::Room;
 
-/// How long a step may take on a machine.
+/// The timeout for one step on one machine.
 const STEP: Duration = Duration::from_secs(300);
-/// Lines of a machine's log that are shown where a step fails on it.
+/// How many lines of a machine's log are shown if a step fails on it.
 const LOG_LINES: usize = 15;
 
 struct Demo {
     folder: Folder,
-    /// None once it ends.
+    /// `None` once shutdown has begun.
     room: Mutex<Option<Room>>,
     settings: Settings,
     is_bare: bool,
@@ -32,7 +32,7 @@ struct Demo {
     teller: Teller,
 }
 
-/// How much is said on the way.
+/// How much progress output to print.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Talk {
     Commands,
@@ -40,7 +40,7 @@ enum Talk {
     Json,
 }
 
-/// Runs until it is told to end, and takes away all that it made.
+/// Runs the demo until it is told to stop, and then removes everything that it created.
 pub fn run(folder: &Folder, shape: Shape, arguments: &Arguments) -> Result<()> {
     crate::needs::all()?;
     let ending = Ending::default();
@@ -80,7 +80,7 @@ impl Demo {
                 }
             });
             let ended = ending.wait();
-            // A step that is under way ends with its machine.
+            // Powering off a machine also ends any step that is running on it.
             let room = self.room.lock().unwrap_or_else(PoisonError::into_inner).take();
             ended.and(room.map_or(Ok(()), Room::end))
         })
@@ -126,7 +126,7 @@ impl Demo {
         self.with(|room| room.machine(name)?.door().with_context(|| format!("{name} is off")))
     }
 
-    /// On all of its machines at once.
+    /// Runs a step on all of its machines concurrently.
     fn take(&self, step: &Step) -> Result<()> {
         let (words, input) = match &step.work {
             Work::Commands(text) => (vec!["sh", "-e"], self.settings.fill(text).into_bytes()),
@@ -144,7 +144,7 @@ impl Demo {
         })
     }
 
-    /// The end of a machine's log, for a message: the file goes with the demo.
+    /// The tail of a machine's log, for an error message, because the file is removed when the demo ends.
     fn log(&self, name: &str) -> String {
         let path = self.folder.root(name).join(init::LOG.trim_start_matches('/'));
         let Ok(log) = std::fs::read_to_string(path) else { return String::new() };

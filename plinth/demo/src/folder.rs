@@ -1,4 +1,4 @@
-//! A cluster's files: all are below `DIR/cluster`, which is there while it runs.
+//! The demo cluster's files. They are all under `DIR/cluster`, which exists while the demo runs.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,20 +11,20 @@ use anyhow::{Context as _, Result, bail, ensure};
 use service::lock::{self, LockError};
 use tool::output::for_shell;
 
-/// The demo's process has it. It also says that the folder is a demo's, and may be emptied.
+/// The lock file that the demo process holds. It also marks the directory as a demo's, and thus safe to empty.
 const LOCK: &str = "demo.lock";
 const CONSOLE: &str = "console";
-/// How long the machines of a demo that was killed may take to go off.
+/// How long the machines of a killed demo may take to power off.
 const GOING_OFF: Duration = Duration::from_secs(60);
 
-/// See the module.
+/// The paths of one demo cluster's files.
 #[derive(Clone, Debug)]
 pub struct Folder {
     dir: PathBuf,
     own: PathBuf,
 }
 
-/// The folder is this process's.
+/// This process's exclusive hold on the directory.
 #[derive(Debug)]
 pub struct Taken {
     folder: Folder,
@@ -36,7 +36,7 @@ impl Folder {
         Folder { dir: dir.to_owned(), own: dir.join("cluster") }
     }
 
-    /// How the user calls the demo of this folder.
+    /// The command line with which the user addresses the demo in this directory.
     pub fn command(&self) -> String {
         let program = std::env::args().next().unwrap_or_else(|| "plinth".into());
         let dir = match self.dir == Path::new(quickstart::DIR) {
@@ -50,40 +50,41 @@ impl Folder {
         &self.dir
     }
 
-    /// What a machine has as `/`.
+    /// A machine's root directory.
     pub fn root(&self, machine: &str) -> PathBuf {
         self.own.join(machine)
     }
 
-    /// What a machine's init says. It is locked for as long as anything of the machine runs.
+    /// The file that receives the output of a machine's init. It stays locked while any process of the machine runs.
     pub fn console(&self, machine: &str) -> PathBuf {
         self.own.join(format!("{machine}.{CONSOLE}"))
     }
 
-    /// The path of the control socket, which holds while the file is open: that of the folder may be too long for a socket.
+    /// The path of the control socket, valid while the returned file is open. It goes through /proc because the real path may be
+    /// too long for a socket.
     pub fn socket(&self) -> io::Result<(File, PathBuf)> {
         let folder = File::open(&self.own)?;
         let path = format!("/proc/self/fd/{}/control", folder.as_raw_fd());
         Ok((folder, path.into()))
     }
 
-    /// Whether a demo was started here, and has not cleaned up.
+    /// Whether a demo was started here and has not cleaned up.
     pub fn is_used(&self) -> bool {
         self.own.join(LOCK).exists()
     }
 
-    /// Whether that demo's process still runs.
+    /// Whether that demo's process is still running.
     pub fn is_held(&self) -> bool {
         File::open(self.own.join(LOCK)).is_ok_and(|file| file.try_lock_shared().is_err())
     }
 
-    /// Makes it, or empties what a demo that was killed has left.
+    /// Creates and locks the directory, and removes anything that a killed demo left in it.
     pub fn take(&self) -> Result<Taken> {
         let shown = self.own.display();
         fs::create_dir_all(&self.dir).with_context(|| self.dir.display().to_string())?;
         match fs::DirBuilder::new().mode(0o700).create(&self.own) {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
-                // Whoever may write there chooses what the machines run.
+                // Anyone who can write to the directory controls what the machines run.
                 let known = self.own.symlink_metadata().with_context(|| shown.to_string())?;
                 let is_ours = known.is_dir() && known.uid() == rustix::process::geteuid().as_raw();
                 ensure!(is_ours, "{shown} is a link, a file or another user's: choose another --dir");
@@ -108,7 +109,7 @@ impl Folder {
         Ok(Taken { folder: self.clone(), _lock: lock })
     }
 
-    /// What others have put into it, or beside it, stays.
+    /// Removes the directories unless they contain other files.
     pub fn remove_if_empty(&self) {
         let _ = (fs::remove_dir(&self.own), fs::remove_dir(&self.dir));
     }
@@ -134,7 +135,7 @@ impl Folder {
 }
 
 impl Taken {
-    /// Removes everything.
+    /// Removes all of the demo's files.
     pub fn remove(self) -> Result<()> {
         self.folder.empty()?;
         fs::remove_file(self.folder.own.join(LOCK))?;

@@ -1,4 +1,4 @@
-//! `plinth demo`: a target with a disk, or a whole SAN, on one machine and with nothing to configure.
+//! `plinth demo`: runs a target with a disk, or a whole SAN, on one host without any configuration.
 //!
 //! ```text
 //!   plan ─┬─▶ script: for real machines
@@ -7,12 +7,12 @@
 //!   verbs, status, load
 //! ```
 //!
-//! Invariant: what the demo makes in the kernel has no name of its own, and lives only as long as a pipe from its process is open. So
-//! nothing but files outlasts that process, however it ends.
+//! Invariant: the kernel objects that the demo creates are unnamed, and exist only while a pipe from the demo process is open.
+//! Only files outlast that process, however it ends.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-/// A line of standard output.
+/// Prints a line to standard output.
 macro_rules! say {
     ($($text:tt)*) => { ::tool::output::print(format_args!("{}\n", format_args!($($text)*))) };
 }
@@ -42,7 +42,7 @@ use folder::Folder;
 pub use machine::init;
 use overview::Switching;
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn main(words: &[OsString]) -> i32 {
     let arguments = match Arguments::try_parse_from(words).and_then(Arguments::checked) {
         Ok(arguments) => arguments,

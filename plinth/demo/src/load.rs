@@ -1,4 +1,4 @@
-//! `plinth demo load`: visitors of the web site, who come at a steady rate whatever the ones before them met.
+//! `plinth demo load`: sends requests to the web site at a constant rate, regardless of how earlier requests fared.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
@@ -16,13 +16,13 @@ use crate::folder::Folder;
 use crate::serve::NODE_HEADER;
 
 const FAILED: i32 = 3;
-/// A connection that is silent for so long is given up: what went to a machine as it died is never answered.
+/// The timeout for a silent connection. A request that reached a machine as it died is never answered.
 const SILENCE: Duration = Duration::from_secs(1);
-/// Requests that wait at a time, each with a descriptor.
+/// The maximum number of outstanding requests. Each needs a file descriptor.
 const WAITING_MAX: u64 = 900;
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
 const HEADERS_MAX: usize = 32;
-/// Nodes, and kinds of errors, that are told apart.
+/// The maximum number of distinct nodes, and of distinct error kinds, that are counted.
 const NAMES_MAX: usize = 64;
 
 #[derive(Debug, clap::Args)]
@@ -41,23 +41,23 @@ pub struct Options {
 #[derive(Debug, Default, Serialize)]
 struct Tally {
     requests: u64,
-    /// Those of them that needed more than one connection.
+    /// The number of requests that needed more than one connection.
     sent_again: u64,
     errors: u64,
-    /// The longest time in which nobody got a page.
+    /// The longest period in which no request succeeded.
     longest_stall_ms: u128,
-    /// The longest time that one request took.
+    /// The duration of the slowest request.
     slowest_ms: u128,
     answered_by: BTreeMap<String, u64>,
     error_kinds: BTreeMap<String, u64>,
     #[serde(skip)]
     ended: u64,
-    /// When the last page came, from the beginning.
+    /// The time of the last successful response, relative to the start.
     #[serde(skip)]
     last: Duration,
 }
 
-/// What became of a request.
+/// The result of one request.
 struct Visit {
     node: io::Result<String>,
     tries: u32,
@@ -111,7 +111,7 @@ fn since(now: &BTreeMap<String, u64>, before: &BTreeMap<String, u64>) -> String 
     if more.is_empty() { "nobody".into() } else { more.join(", ") }
 }
 
-/// The node that sent a whole page.
+/// Checks that a response is a complete page, and returns the node that sent it.
 fn node_of(bytes: &[u8]) -> io::Result<String> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut answer = httparse::Response::new(&mut headers);
@@ -155,12 +155,12 @@ fn visit(site: SocketAddr, patience: Duration) -> Visit {
         if !node.as_ref().is_err_and(|e| lost.contains(&e.kind())) || began.elapsed() >= patience {
             return Visit { node, tries, took: began.elapsed() };
         }
-        // A server that breaks each connection is not asked without a pause.
+        // Pace the retries, in case the server resets every connection.
         std::thread::sleep((SILENCE / 10 * tries).saturating_sub(began.elapsed()));
     }
 }
 
-/// Set by Ctrl-C.
+/// Returns a flag that Ctrl-C sets.
 fn interruption() -> Result<Arc<AtomicBool>> {
     let (ending, is_over) = (Ending::default(), Arc::new(AtomicBool::new(false)));
     let (hung_up, set) = (ending.teller(), Arc::clone(&is_over));
@@ -204,7 +204,7 @@ pub fn run(folder: &Folder, options: &Options, json: bool) -> Result<i32> {
                 if !json {
                     say!("{line}");
                 }
-                // Once the demo has ended, its address may be somebody else's.
+                // Stop when the demo has ended, because its address may then belong to another host.
                 is_over.fetch_or(!folder.is_held(), Ordering::AcqRel);
             }
             if is_over.load(Ordering::Acquire) || tool::output::is_unread() {

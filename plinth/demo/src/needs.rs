@@ -1,4 +1,4 @@
-//! What a cluster needs of the machine that it is started on.
+//! Checks that the host meets the requirements of the demo cluster.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 
 use crate::process::PATH;
 
-/// Programs, and Debian's packages that have them.
+/// The required programs, and the Debian packages that provide them.
 const PROGRAMS: [(&str, &str); 6] = [
     ("ip", "iproute2"),
     ("nft", "nftables"),
@@ -15,7 +15,7 @@ const PROGRAMS: [(&str, &str); 6] = [
     ("pivot_root", "util-linux"),
     ("mount", "mount"),
 ];
-/// Devices, and their modules.
+/// The required devices, and their kernel modules.
 const DEVICES: [(&str, &str); 2] = [("/dev/fuse", "fuse"), ("/dev/net/tun", "tun")];
 
 pub fn root() -> Result<()> {
@@ -26,10 +26,10 @@ pub fn root() -> Result<()> {
     Ok(())
 }
 
-/// Says all that is missing at once.
+/// Checks all requirements, and reports everything that is missing in one error.
 pub fn all() -> Result<()> {
     root()?;
-    // The machines have a /usr/local of their own.
+    // Skip /usr/local, because each machine has its own.
     let folders = || PATH.split(':').filter(|dir| !dir.starts_with("/usr/local"));
     let programs =
         PROGRAMS.iter().filter(|(name, _)| !folders().any(|dir| Path::new(dir).join(name).is_file()));

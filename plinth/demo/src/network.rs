@@ -1,4 +1,4 @@
-//! The machines' network: a bridge in a namespace of its own, with a cable to each machine and one to the host.
+//! The demo network: a bridge in its own namespace, with a veth pair ("cable") to each machine and one to the host.
 
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -7,20 +7,20 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::process::{self, Powered, QUICK};
 
-/// The first three bytes of the subnets that are tried: some of each private range, since a VPN may route a whole one.
+/// The first three bytes of the candidate subnets. Each private range has some, because a VPN may route an entire range.
 const RANGES: [[u8; 3]; 3] = [[10, 77, 0], [172, 29, 77], [192, 168, 177]];
 const SUBNETS_OF_A_RANGE: u8 = 32;
-/// A shorter prefix is a way to everywhere, or to half of it.
+/// Routes with a shorter prefix are treated as default routes, which cover all or half of the address space.
 const PREFIX_MIN: u32 = 8;
 /// The last byte of the host's address.
 const HOST: u8 = 1;
 
-/// 256 addresses.
+/// A /24 subnet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subnet([u8; 3]);
 
 impl Subnet {
-    /// The one that a demo gets where it is free.
+    /// The subnet that a demo uses if it is free.
     pub const FIRST: Subnet = Subnet(RANGES[0]);
 
     pub fn address(self, last: u8) -> Ipv4Addr {
@@ -28,7 +28,7 @@ impl Subnet {
         Ipv4Addr::new(a, b, c, last)
     }
 
-    /// Whether a route to `destination`, as `ip` writes it, has any of its addresses.
+    /// Whether a route to `destination`, in `ip` notation, overlaps this subnet.
     fn meets(self, destination: &str) -> bool {
         let (address, prefix) = destination.split_once('/').unwrap_or((destination, "32"));
         let (Ok(address), Ok(prefix)) = (address.parse::<Ipv4Addr>(), prefix.parse::<u32>()) else {
@@ -39,7 +39,7 @@ impl Subnet {
     }
 }
 
-/// The subnets that none of `routes` leads to, each with the name of its interface.
+/// The subnets that overlap none of `routes`, each with its interface name.
 fn free(routes: &[String]) -> impl Iterator<Item = (String, Subnet)> {
     let of = |[a, b, c]: [u8; 3]| (0..SUBNETS_OF_A_RANGE).map(move |n| Subnet([a, b, c + n]));
     let all = RANGES.into_iter().flat_map(of).enumerate();
@@ -55,18 +55,18 @@ fn routes() -> Result<Vec<String>> {
     Ok(routes.iter().filter_map(|route| Some(route["dst"].as_str()?.to_owned())).collect())
 }
 
-/// Gives lines to `ip`, which `command` runs.
+/// Passes `lines` as a batch to `command`, which must run `ip`.
 pub fn ip(mut command: Command, lines: &str) -> Result<()> {
     let said = process::run(command.args(["-batch", "-"]), lines.as_bytes(), QUICK)?;
     said.success().map(drop).with_context(|| format!("ip {}", lines.replace('\n', "; ")))
 }
 
-/// See the module.
+/// The bridge that connects the machines and the host.
 #[derive(Debug)]
 pub struct Switch {
     keeper: Powered,
     pub subnet: Subnet,
-    /// The host's end of its cable.
+    /// The host's end of its veth pair.
     pub interface: String,
 }
 
@@ -75,7 +75,7 @@ impl Switch {
         let mut keeper =
             Powered::start(process::plain("unshare").args(["--net", "sh", "-c", "echo; exec cat"]))?;
         ensure!(keeper.line().is_some(), "cannot make a network namespace; a container has to be privileged");
-        // Of demos that start at once, one alone can make the interface that goes with a subnet.
+        // If several demos start concurrently, only one can create the interface that belongs to a subnet.
         for (interface, subnet) in free(&routes()?) {
             let cable = format!("link add {interface} type veth peer name host netns {}", keeper.id());
             match ip(process::plain("ip"), &cable) {
@@ -97,7 +97,7 @@ impl Switch {
         ip(command, lines)
     }
 
-    /// Gives the machine with that process an eth0, which has the same hardware address at each start.
+    /// Creates eth0 in the network namespace of `pid`. Its MAC address is the same on every boot.
     pub fn connect(&self, machine: &str, address: Ipv4Addr, pid: u32) -> Result<()> {
         let hardware: String = address.octets().iter().map(|byte| format!(":{byte:02x}")).collect();
         self.ip(&format!(
@@ -114,7 +114,7 @@ impl Switch {
         self.ip(&format!("link delete {machine}"))
     }
 
-    /// The kernel would take the host's interface away by itself, but later.
+    /// Deletes the host's interface explicitly, because the kernel would only remove it after a delay.
     pub fn end(self) -> Result<()> {
         self.disconnect("host").and(self.keeper.end())
     }

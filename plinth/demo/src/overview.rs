@@ -1,4 +1,4 @@
-//! What the demo's process and its commands say to each other.
+//! The protocol between the demo process and the demo commands.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -6,14 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::Door;
 
-/// Asks for the [`Overview`].
+/// Requests the [`Overview`].
 pub const OVERVIEW: &str = "overview";
-/// With a [`Switching`] and a machine's name; gives its [`Machine`].
+/// Takes a [`Switching`] and a machine's name, and returns the updated [`Machine`].
 pub const SWITCH: &str = "switch";
-/// Ends the demo.
+/// Stops the demo.
 pub const STOP: &str = "stop";
 
-/// What is done to a machine from outside.
+/// An action on a machine's power or network cable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Switching {
@@ -25,15 +25,15 @@ pub enum Switching {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Overview {
-    /// All steps are done.
+    /// Whether all setup steps have finished.
     pub ready: bool,
-    /// There are no steps.
+    /// Whether the demo was started with `--bare`, and so has no setup steps.
     pub bare: bool,
     /// The host's interface to the machines.
     pub interface: String,
     /// The web site's virtual address.
     pub address: Ipv4Addr,
-    /// Of the page.
+    /// The user name for the web UI.
     pub user: String,
     pub password: String,
     pub machines: Vec<Machine>,
@@ -43,9 +43,9 @@ pub struct Overview {
 pub struct Machine {
     pub name: String,
     pub address: Ipv4Addr,
-    /// The host's number of its init; none while it is off.
+    /// The PID of the machine's init on the host, or `None` while it is off.
     pub pid: Option<u32>,
-    /// Its cable is out.
+    /// Whether its network cable is unplugged.
     pub cut: bool,
     pub page: String,
     pub metrics: SocketAddr,
@@ -57,7 +57,7 @@ impl Machine {
     }
 }
 
-/// The place of `name` among `machines`.
+/// The index of `name` in `machines`.
 pub fn find<'a>(machines: impl Iterator<Item = &'a Machine>, name: &str) -> anyhow::Result<usize> {
     let names: Vec<&str> = machines.map(|machine| machine.name.as_str()).collect();
     let place = names.iter().position(|known| *known == name);

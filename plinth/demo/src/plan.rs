@@ -1,27 +1,28 @@
-//! What makes a SAN of empty machines: the steps that the demo takes, and prints.
+//! The steps that turn empty machines into a SAN. The demo runs them and can print them.
 //!
-//! A step's machines may take it at once or one after the other, so that none waits for another one of the same step. `@NAME@`
-//! stands for one of the [`Settings`].
+//! A step may run on its machines concurrently or sequentially, so it must not wait for the same step on another machine.
+//! `@NAME@` is a placeholder for one of the [`Settings`].
 
 use crate::network::Subnet;
 
-/// As many as a cluster can have.
+/// The maximum size of a cluster.
 pub const NODES_MAX: u8 = 16;
-/// The last bytes of addresses: of san1, which the nodes follow; of the web site; of the load balancer towards its servers.
+/// The last address bytes: of san1, after which the nodes are numbered; of the web site; and of the load balancer's source
+/// address.
 const STORAGE: u8 = 10;
 pub const SITE: u8 = 80;
 const SOURCE: u8 = 81;
 pub const METRICS_PORT: u16 = 9260;
 pub const PAGE_PORT: u16 = 8443;
-/// Of the page.
+/// The user name for the web UI.
 pub const USER: &str = "admin";
-/// What a machine runs when it starts, with systemd and without.
+/// The script that a machine runs at boot, with or without systemd.
 pub const AT_BOOT: &str = "/etc/rc.local";
 const TARGET: &str = "iqn.2026-01.com.example:san1";
-/// The nodes with the replica.
+/// The nodes that hold the replicated disk.
 const PAIR: [&str; 2] = ["web1", "web2"];
 
-/// What the user may choose.
+/// The parameters that the user can choose.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     pub nodes: u8,
@@ -29,7 +30,7 @@ pub struct Shape {
 }
 
 impl Shape {
-    /// Their names, and the last bytes of their addresses: the storage first.
+    /// Each machine's name and last address byte, starting with the storage machine.
     pub fn machines(self) -> Vec<(String, u8)> {
         [("san1".into(), STORAGE)].into_iter().chain(self.names().into_iter().zip(STORAGE + 1..)).collect()
     }
@@ -38,14 +39,14 @@ impl Shape {
         (1..=self.nodes).map(|id| format!("web{id}")).collect()
     }
 
-    /// A line for each node, of its id, its name, and what stands for its address.
+    /// Builds one line per node from its ID, its name and the placeholder for its address.
     fn lines(self, line: impl Fn(u8, &str, &str) -> String) -> String {
         let all = (1..).zip(self.names()).map(|(id, name)| line(id, &name, &format!("@WEB{id}@")));
         all.collect::<Vec<_>>().join("\n")
     }
 }
 
-/// The file systems that a machine has in the end.
+/// The file systems that a machine has mounted once setup is complete.
 pub fn mounts(machine: &str) -> &'static [&'static str] {
     match machine {
         "san1" => &[],
@@ -54,7 +55,7 @@ pub fn mounts(machine: &str) -> &'static [&'static str] {
     }
 }
 
-/// What differs from one place to another: names and values.
+/// Site-specific settings, as pairs of name and value.
 #[derive(Debug)]
 pub struct Settings(pub Vec<(String, String)>);
 
@@ -79,13 +80,13 @@ pub struct Step {
 
 #[derive(Debug)]
 pub enum Work {
-    /// For `sh -e`.
+    /// A script for `sh -e`.
     Commands(String),
-    /// A secret of another machine.
+    /// Copies a secret file from another machine.
     Copy { from: &'static str, file: &'static str, to: &'static str },
 }
 
-/// The command that takes such a secret from its input.
+/// The command that writes a secret from standard input to the file `to`.
 pub fn receiver(to: &str) -> Vec<&str> {
     vec!["install", "-D", "-m", "600", "/dev/stdin", to]
 }
@@ -148,8 +149,8 @@ echo y | mkqdisk -c /srv/luns/0-quorum.img -l demo
     )
 }
 
-/// With one vote of the disk, four nodes outlast a first death without it, and so without its election. The votes of those that were
-/// fenced are not expected any more, so that the last node goes on all the same.
+/// The quorum disk has one vote, so four nodes survive the first failure without the disk, and need not wait for its election.
+/// Fenced nodes no longer count towards the expected votes, so even the last node keeps running.
 fn cluster(shape: Shape) -> String {
     let fence = r#"<fence><method name="storage"><device name="san"/></method></fence>"#;
     let nodes = shape.lines(|id, name, _| {
@@ -215,7 +216,7 @@ drbdadm primary --force r0
 drbdsetup wait-sync 0
 mkfs.gfs2 -O -t demo:mirror -j 2 -J 8 /dev/drbd0";
 
-/// Full NAT asks nothing of the real servers, which are the directors themselves.
+/// Uses full NAT, because it needs no configuration on the real servers, which are the directors themselves.
 fn web(shape: Shape) -> String {
     let script = r#"#!/bin/sh
 pid=/run/www.pid

@@ -1,4 +1,4 @@
-//! The programs that the demo runs. None has its environment, and none gets the signals of its terminal.
+//! Runs the demo's child processes. They inherit neither its environment nor its terminal's signals.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Seek};
@@ -9,31 +9,31 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use service::program::{leave, run_while, scratch, wait_while};
 
-/// Where programs are looked for, here and on the machines.
+/// The search path for programs, on the host and on the machines.
 pub const PATH: &str = "/usr/local/sbin:/usr/local/bin:/sbin:/usr/sbin:/usr/bin:/bin";
-/// Bytes of an output that are kept.
+/// How many bytes of each output stream are retained.
 const OUTPUT_BYTES_MAX: u64 = 4 << 20;
-/// For what waits for nobody.
+/// The timeout for commands that do not wait for anything else.
 pub const QUICK: Duration = Duration::from_secs(60);
 
-/// It is in the terminal's group.
+/// Builds a command with a clean environment. It stays in the terminal's process group.
 pub fn plain(program: &str) -> Command {
     let mut command = Command::new(program);
     command.env_clear().env("PATH", PATH);
     command
 }
 
-/// What a program said.
+/// A program's exit code and output.
 #[derive(Debug)]
 pub struct Said {
-    /// None after a signal.
+    /// `None` if a signal killed the program.
     pub code: Option<i32>,
     pub out: Vec<u8>,
     pub err: String,
 }
 
 impl Said {
-    /// Its output, where it succeeded.
+    /// Returns the standard output, or an error if the program failed.
     pub fn success(self) -> Result<Vec<u8>> {
         let how = self.code.map_or_else(|| "it was killed".into(), |code| format!("exit code {code}"));
         let all = String::from_utf8_lossy(&self.out) + self.err.as_str();
@@ -42,7 +42,7 @@ impl Said {
     }
 }
 
-/// Runs it to its end, with `input` to read.
+/// Runs `command` to completion, with `input` as its standard input.
 pub fn run(command: &mut Command, input: &[u8], limit: Duration) -> Result<Said> {
     let (given, out, err) = (scratch("")?, scratch("")?, scratch("")?);
     std::os::unix::fs::FileExt::write_all_at(&given, input, 0)?;
@@ -63,7 +63,7 @@ fn content(mut file: File) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// A process that ends when its input does: with this, or with the demo's process.
+/// A process that exits when its standard input closes, which happens when this value is dropped or the demo process exits.
 #[derive(Debug)]
 pub struct Powered {
     child: Child,
@@ -78,7 +78,7 @@ impl Powered {
         Ok(Powered { child, says })
     }
 
-    /// The next line that it says; none where it has ended.
+    /// Reads the next line of output, or returns `None` if the process has exited.
     pub fn line(&mut self) -> Option<String> {
         (&mut self.says).lines().next()?.ok()
     }
@@ -91,12 +91,12 @@ impl Powered {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// It begins to end.
+    /// Closes the process's input, so that it starts to shut down.
     pub fn unplug(&mut self) {
         self.child.stdin = None;
     }
 
-    /// Returns when it has ended.
+    /// Shuts the process down and waits for it to exit.
     pub fn end(mut self) -> Result<()> {
         self.unplug();
         match wait_while(&mut self.child, Instant::now() + QUICK, || true)? {

@@ -1,4 +1,4 @@
-//! The machines on their switch, with their power and their cables.
+//! Manages the demo machines, their power and their connections to the switch.
 
 use std::path::PathBuf;
 
@@ -11,7 +11,7 @@ use crate::overview::{self, Machine};
 use crate::plan::{METRICS_PORT, PAGE_PORT, Shape};
 use crate::process::Powered;
 
-/// See the module.
+/// All machines of a demo and their switch.
 #[derive(Debug)]
 pub struct Room {
     folder: Folder,
@@ -21,7 +21,7 @@ pub struct Room {
 }
 
 impl Room {
-    /// All machines are off.
+    /// Creates the switch. All machines are initially off.
     pub fn new(folder: &Folder, shape: Shape) -> Result<Room> {
         let program = std::env::current_exe().context("cannot find the program's own file")?;
         let switch = Switch::start()?;
@@ -36,7 +36,7 @@ impl Room {
 
     pub fn machines(&mut self) -> Vec<Machine> {
         for (machine, power) in &mut self.machines {
-            // Somebody has killed its init.
+            // The machine's init was killed externally.
             if power.take_if(|power| !power.runs()).is_some() {
                 machine.pid = None;
             }
@@ -52,7 +52,7 @@ impl Room {
         self.find(name).map(|at| self.machines[at].0.clone())
     }
 
-    /// Boots it as far as its network.
+    /// Boots a machine and brings up its network.
     pub fn power_on(&mut self, name: &str) -> Result<Door> {
         let at = self.find(name)?;
         ensure!(self.machines[at].1.is_none(), "{name} is on already");
@@ -81,7 +81,7 @@ impl Room {
         let (machine, power) = &mut self.machines[at];
         let power = power.take().with_context(|| format!("{name} is off already"))?;
         machine.pid = None;
-        // First, or its kernel would tell the others that its connections have ended.
+        // Disconnect first. Otherwise, the machine's network stack would tell its peers that its connections have closed.
         let silent = self.switch.disconnect(name);
         silent.and(self.end_of(name, power))
     }
@@ -102,7 +102,7 @@ impl Room {
         Ok(())
     }
 
-    /// Turns everything off at once.
+    /// Powers off all machines concurrently.
     pub fn end(mut self) -> Result<()> {
         self.machines.iter_mut().filter_map(|(_, power)| power.as_mut()).for_each(Powered::unplug);
         let on = std::mem::take(&mut self.machines).into_iter();

@@ -1,4 +1,4 @@
-//! The plan as text: for who watches the demo, and as a script for real machines.
+//! Renders the plan as text: as progress output, and as a script for real hosts.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use crate::network::Subnet;
 use crate::plan::{self, Settings, Shape, Step, Work};
 
-/// A step as it is typed.
+/// Formats a step as the commands that a user would type.
 pub fn shown(step: &Step, settings: &Settings) -> String {
     let text = match &step.work {
         Work::Commands(text) => settings.fill(text),
@@ -55,7 +55,7 @@ on() {{
 
 fn script(shape: Shape) -> String {
     let settings = Settings::of(shape, Subnet::FIRST, "$(od -An -N8 -tx1 /dev/urandom | tr -d ' ')");
-    // The password stands between single quotes in the machines' commands.
+    // The password appears between single quotes in the machines' commands.
     let variable = |name: &str| format!("${{{}}}", if name == "PASSWORD" { "QUOTED_PASSWORD" } else { name });
     let variables = Settings(settings.0.iter().map(|(name, _)| (name.clone(), variable(name))).collect());
     let mut script = head(shape, &settings);
@@ -64,7 +64,7 @@ fn script(shape: Shape) -> String {
         script += &format!("\necho {}\n", tool::output::for_shell(&format!("== {title}")));
         script += &match work {
             Work::Commands(text) => {
-                // The settings are this shell's to expand, and all else the machine's.
+                // The local shell expands only the settings. Everything else is escaped for the remote shell.
                 let text = text.replace('\\', r"\\").replace('$', r"\$").replace('`', r"\`");
                 format!("on {on} <<END\n{}\nEND\n", variables.fill(&text))
             }
@@ -83,7 +83,7 @@ fn script(shape: Shape) -> String {
         )
 }
 
-/// Writes the script to `file`; `-` is standard output.
+/// Writes the script to `file`, or to standard output if `file` is `-`.
 pub fn print(shape: Shape, file: &Path) -> Result<()> {
     if file == Path::new("-") {
         say!("{}", script(shape));
@@ -92,7 +92,7 @@ pub fn print(shape: Shape, file: &Path) -> Result<()> {
     let write = || {
         std::fs::write(file, script(shape) + "\n")?;
         let known = file.metadata()?;
-        // Not the mode of a terminal, or of /dev/null.
+        // Make only a regular file executable, not a terminal or /dev/null.
         let mode = known.permissions().mode() | 0o100;
         if known.is_file() { std::fs::set_permissions(file, PermissionsExt::from_mode(mode)) } else { Ok(()) }
     };

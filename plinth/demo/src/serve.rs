@@ -1,4 +1,4 @@
-//! `plinth demo serve`: a web server of files that says which node answered.
+//! `plinth demo serve`: a static web server whose responses name the node that served them.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -15,13 +15,13 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use service::{How, PidFile};
 
-/// The header of each answer that names the node.
+/// The response header that names the node.
 pub const NODE_HEADER: &str = "x-node";
-/// Stands for the node's name in a page.
+/// The placeholder for the node's name in a page.
 const NODE_WORD: &str = "{node}";
-/// Files are read whole.
+/// The maximum file size, because files are read into memory.
 const FILE_BYTES_MAX: u64 = 8 << 20;
-/// Files that are read at a time; more requests wait.
+/// The maximum number of concurrent file reads. Further requests wait.
 const READERS_MAX: usize = 32;
 
 #[derive(Debug, clap::Args)]
@@ -42,7 +42,7 @@ struct Site {
 }
 
 impl Site {
-    /// A file's type and content. Neither `..` nor a link leads out of the folder.
+    /// Returns a file's content type and content. Neither `..` nor a symlink can escape the directory.
     fn read(&self, name: &str) -> io::Result<(&'static str, Vec<u8>)> {
         let mut path = self.folder.join(name);
         if path.is_dir() {
@@ -79,7 +79,7 @@ async fn answer(State(site): State<Arc<Site>>, name: Option<extract::Path<String
             (status, ("text/plain", format!("{node}: {e}\n").into()))
         }
     };
-    // A browser that kept its connection would see one node alone.
+    // Close the connection, because a browser that reused it would only ever see one node.
     let headers = [
         ("content-type", kind),
         (NODE_HEADER, &node),
@@ -94,7 +94,7 @@ fn site(folder: &Path) -> Result<Site> {
     Ok(Site { folder: folder.canonicalize().with_context(|| folder.display().to_string())?, node })
 }
 
-/// Runs until a signal ends it.
+/// Runs until a signal stops it.
 pub fn run(options: &Options, words: &[OsString]) -> Result<()> {
     let how =
         How { name: "plinth-www", arguments: words, foreground: options.pid_file.is_none(), debug: false };

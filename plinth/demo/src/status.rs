@@ -1,4 +1,4 @@
-//! `plinth demo status`: what each machine says of itself.
+//! `plinth demo status`: collects each machine's own status.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -19,15 +19,15 @@ const AGAIN: Duration = Duration::from_millis(500);
 struct Status {
     #[serde(flatten)]
     overview: Overview,
-    /// The node that has the web site's address; several while they have lost each other.
+    /// The nodes that have the web site's address. There can be several during a partition.
     directors: Vec<String>,
-    /// Each begins with its machine.
+    /// Each problem starts with its machine's name.
     problems: Vec<String>,
     #[serde(skip)]
     seen: Vec<Seen>,
 }
 
-/// Of one machine.
+/// The status of one machine.
 #[derive(Debug, Default)]
 struct Seen {
     mounted: Vec<String>,
@@ -35,7 +35,7 @@ struct Seen {
     problems: Vec<String>,
 }
 
-/// Of `plinth status --json`.
+/// The relevant part of the output of `plinth status --json`.
 #[derive(Deserialize)]
 struct Node {
     degraded: Vec<String>,
@@ -91,7 +91,7 @@ fn gather(folder: &Folder) -> Result<Status> {
     Ok(Status { overview, directors, problems, seen })
 }
 
-/// With `wait`, a demo that is just being started is waited for, too.
+/// Prints the status. With `wait`, it also waits for a demo that is still starting.
 pub fn run(folder: &Folder, wait: Option<u32>, json: bool) -> Result<i32> {
     let until = Instant::now() + Duration::from_secs(wait.unwrap_or(0).into());
     let status = loop {
@@ -106,12 +106,12 @@ pub fn run(folder: &Folder, wait: Option<u32>, json: bool) -> Result<i32> {
     Ok(if status.problems.is_empty() { 0 } else { DEGRADED })
 }
 
-/// What there is to open, and an empty line.
+/// Lists the URLs to open, followed by an empty line.
 pub fn places(overview: &Overview) -> String {
     if overview.bare {
         return String::new();
     }
-    // The nodes' pages show all machines, that of the storage only itself.
+    // Skip the storage machine: its web UI shows only itself, whereas the nodes' UIs show all machines.
     let reached = overview.machines.iter().skip(1).rfind(|machine| machine.pid.is_some() && !machine.cut);
     let page = reached.map(|machine| {
         let Overview { user, password, .. } = overview;

@@ -1,4 +1,4 @@
-//! The commands that do something to a cluster that runs.
+//! The commands that act on a running demo cluster.
 
 use std::convert::Infallible;
 use std::ffi::OsString;
@@ -15,12 +15,12 @@ use tool::Stop;
 use crate::folder::Folder;
 use crate::overview::{self, Machine, Overview, Switching};
 
-/// The exit code where no demo runs, as where no daemon answers.
+/// The exit code if no demo is running. It is the same as for an unreachable daemon.
 pub const NO_DEMO: i32 = 20;
-/// Longer than all that the demo waits for itself.
+/// The request timeout. It is longer than any of the demo's own timeouts.
 const ANSWER: Duration = Duration::from_secs(400);
 const ENDING: Duration = Duration::from_secs(120);
-/// What a command on a machine has of the caller's environment.
+/// The caller's environment variables that are passed to a command on a machine.
 const PASSED: [&str; 2] = ["TERM", "NO_COLOR"];
 
 fn ask<T: DeserializeOwned>(folder: &Folder, op: &str, body: &impl Serialize) -> Result<T> {
@@ -50,7 +50,7 @@ pub fn overview(folder: &Folder) -> Result<Overview> {
     ask(folder, overview::OVERVIEW, &())
 }
 
-/// Becomes the command.
+/// Replaces this process with a command that runs on the machine `name`.
 pub fn on(folder: &Folder, name: &str, words: &[OsString]) -> Result<Infallible> {
     let machines = overview(folder)?.machines;
     let door = machines[overview::find(machines.iter(), name)?].door();
@@ -77,7 +77,7 @@ pub fn switch(folder: &Folder, what: Switching, name: &str, json: bool) -> Resul
     Ok(())
 }
 
-/// Returns when all is gone; also what a demo that was killed has left.
+/// Stops the demo and waits until its files are gone. It also removes what a killed demo left behind.
 pub fn stop(folder: &Folder, json: bool) -> Result<()> {
     let (was_there, until) = (folder.is_used(), Instant::now() + ENDING);
     loop {
@@ -85,7 +85,7 @@ pub fn stop(folder: &Folder, json: bool) -> Result<()> {
             Err(e) if !was_there || !is_no_demo(&e) => return Err(e),
             _ if !folder.is_used() => break,
             _ if !folder.is_held() => {
-                // It may have cleaned up since it was looked at.
+                // Take the directory first, because the demo may have cleaned up since the check.
                 folder.take()?.remove()?;
                 break;
             }
@@ -93,7 +93,7 @@ pub fn stop(folder: &Folder, json: bool) -> Result<()> {
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    // The demo's process may not be so far yet.
+    // The demo process may not have removed the directories yet.
     folder.remove_if_empty();
     say!("{}", if json { "{\"stopped\": true}" } else { "The demo has ended." });
     Ok(())

@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use crate::input;
 use crate::plan::File;
 
-/// All of them may have passwords in them.
+/// Any of the files may contain passwords.
 const MODE: u32 = 0o600;
-/// Earlier versions of one file.
+/// The maximum number of backups of one file.
 const KEPT_MAX: usize = 100;
 
-/// All that is replaced is kept before anything is replaced. An interruption leaves each file old or new, and the same command goes on.
+/// Backs up all existing files before replacing any. After an interruption, each file is either old or new, and rerunning the
+/// command completes the import.
 pub fn apply(files: &mut [File]) -> Result<(), String> {
     let mut locks = Vec::new();
     for file in files.iter() {
@@ -29,7 +30,7 @@ pub fn apply(files: &mut [File]) -> Result<(), String> {
         file.kept = kept.map_err(|e| format!("{} cannot be kept: {e}", file.path.display()))?;
     }
     for file in files {
-        // A link stays one.
+        // Write through a symlink instead of replacing it.
         let real = std::fs::canonicalize(&file.path).unwrap_or_else(|_| file.path.clone());
         state::write_durably(&real, file.text.as_bytes(), MODE)
             .map_err(|e| format!("{}: {e}", real.display()))?;
@@ -38,7 +39,7 @@ pub fn apply(files: &mut [File]) -> Result<(), String> {
     Ok(())
 }
 
-/// Beside the file, under a name that no other version has.
+/// Saves a backup next to the file, under a name that no other version uses.
 fn keep(path: &Path, bytes: &[u8]) -> io::Result<PathBuf> {
     for number in 0..KEPT_MAX {
         let mut name = path.as_os_str().to_owned();

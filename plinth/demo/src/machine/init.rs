@@ -1,4 +1,4 @@
-//! The first process of a machine: it keeps the system's log, and its standard input is the power cord.
+//! The init process of a demo machine. It writes the system log, and powers the machine off when its standard input closes.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -10,19 +10,19 @@ use anyhow::{Context as _, Result, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process_group, wait};
 
-/// Its name among the commands.
+/// The name of this subcommand.
 pub const COMMAND: &str = "demo-init";
-/// Where the log is.
+/// The path of the system log.
 pub(crate) const LOG: &str = "/var/log/syslog";
-/// Then it becomes syslog.1.
+/// Beyond this size, the log is rotated to syslog.1.
 const LOG_BYTES_MAX: u64 = 16 << 20;
 const MESSAGE_BYTES_MAX: usize = 8192;
-/// Until processes that have ended are taken away.
+/// The poll interval for reaping exited processes.
 const LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
-/// How long the others may take to die.
+/// How long to wait for the other processes to die.
 const DYING: Duration = Duration::from_secs(20);
 
-/// Runs until the power goes off; gives its exit code.
+/// Runs until the machine is powered off, and returns the exit code.
 pub fn main(_: &[OsString]) -> i32 {
     match run() {
         Ok(()) => 0,
@@ -45,7 +45,7 @@ fn run() -> Result<()> {
             return power_off();
         }
         if let Ok(bytes) = socket.recv(&mut message) {
-            // A full disk loses lines, and turns no machine off.
+            // A full disk loses log lines, but must not power the machine off.
             let _ = log(&String::from_utf8_lossy(&message[..bytes]));
         }
         reap();
@@ -66,9 +66,10 @@ fn reap() {
     while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
 }
 
-/// Mounts and interfaces go with their namespaces. Loop devices are the whole kernel's, and would stay.
+/// Kills all processes and releases loop devices. Mounts and interfaces disappear with their namespaces, but loop devices are
+/// global and would remain.
 fn power_off() -> Result<()> {
-    // The group of init means all others of this namespace; there may be none.
+    // This is kill(-1), which signals all other processes in this namespace. There may be none.
     let _ = kill_process_group(Pid::INIT, Signal::KILL);
     let is_other =
         |entry: fs::DirEntry| entry.file_name().to_string_lossy().parse().is_ok_and(|n: u32| n > 1);

@@ -1,4 +1,5 @@
-//! A machine: processes, mounts, network and name of its own, a folder as its disk, and no device of the host.
+//! A demo machine: it has its own processes, mounts, network and host name, a directory as its disk, and none of the host's
+//! devices.
 
 pub mod init;
 
@@ -13,12 +14,12 @@ use crate::process::{self, Powered, Said};
 
 const BOOT: &str = include_str!("boot.sh");
 
-/// The way into one that runs: the host's number of its init.
+/// A handle for entering a running machine: the PID of its init, as seen from the host.
 #[derive(Clone, Copy, Debug)]
 pub struct Door(pub u32);
 
 impl Door {
-    /// The program and its arguments are to follow.
+    /// Returns an nsenter command, to which the caller appends the program and its arguments.
     pub fn command(self) -> Command {
         let mut command = process::plain("nsenter");
         command.env("HOME", "/root").args(["--target", &self.0.to_string()]);
@@ -26,13 +27,13 @@ impl Door {
         command
     }
 
-    /// Runs `words` there.
+    /// Runs the command `words` on the machine.
     pub fn run(self, words: &[&str], input: &[u8], limit: Duration) -> Result<Said> {
         process::run(self.command().args(words), input, limit)
     }
 }
 
-/// Turns it on; it has no network yet, and runs nothing but its init.
+/// Boots a machine. It has no network yet, and runs only its init.
 pub fn boot(folder: &Folder, name: &str, program: &Path) -> Result<(Powered, Door)> {
     let (root, console) = (folder.root(name), folder.console(name));
     std::fs::create_dir_all(&root).with_context(|| root.display().to_string())?;

@@ -1,17 +1,18 @@
-//! Agents of the old cluster that drive what Plinth takes the place of.
+//! Handles the old cluster's resource agents that control software which Plinth replaces.
 
 use crate::Machine;
 use crate::plan::Plan;
 use crate::targets::TARGETS_CONF;
 
-/// Agents of daemons that are a part of plinthd.
+/// Agents for daemons whose functions are part of plinthd.
 const NOT_NEEDED: [&str; 3] = ["ocf:heartbeat:lvmlockd", "ocf:heartbeat:clvm", "ocf:lvm2:clvmd"];
-/// It does nothing here. A resource that has it keeps its constraints, by which others wait for what it waited for.
+/// An agent that does nothing in Plinth. A resource that uses it keeps its constraints, so its dependents still wait for its
+/// dependencies.
 const IDLE: &str = "ocf:pacemaker:controld";
-/// Init scripts and units of other targets.
+/// The init scripts and systemd units of other iSCSI targets.
 const TARGETS: [&str; 6] = ["tgt", "tgtd", "target", "iscsi-target", "iscsitarget", "rtslib-fb-targetctl"];
 
-/// The agent that takes the place of `agent`, and whether it keeps the parameters.
+/// Returns the agent that replaces `agent`, and whether the parameters carry over.
 pub fn replaced(
     id: &str,
     agent: &str,
@@ -33,7 +34,7 @@ pub fn replaced(
     None
 }
 
-/// Says where a resource that stays as it is would not be served by Plinth.
+/// Tells the administrator if an unchanged resource would not be served by Plinth.
 pub fn look_at(id: &str, agent: &str, implementation: Option<&str>, machine: &Machine, plan: &mut Plan) {
     let instead = "ocf:plinth:iSCSITarget and ocf:plinth:iSCSILogicalUnit have Plinth serve its disks";
     match agent.split(':').collect::<Vec<_>>()[..] {
