@@ -1,4 +1,5 @@
-//! drbd.conf is read as it is, and so are metadata of 8.4: what is left to do is to look whether that holds here. Disks are only read.
+//! Checks a DRBD setup. Plinth reads drbd.conf and 8.4 metadata unchanged, so the import only verifies that they are usable. It
+//! never writes to disks.
 
 use replicator_conf::options::{Section, idle};
 use replicator_conf::{
@@ -11,10 +12,10 @@ use crate::Machine;
 use crate::input::{Input, Kind};
 use crate::plan::Plan;
 
-/// Of DRBD 9, where 8.4 has its own.
+/// The magic number of DRBD 9 metadata, found in place of the 8.4 magic.
 const MAGIC_V09: u32 = 0x8374_026d;
 const NOBODY: Node<'_> = Node { name: "", has_address: &|_| false };
-/// Handlers that change pacemaker's CIB or ask heartbeat.
+/// Handlers that edit Pacemaker's CIB or call Heartbeat.
 const OTHER_CLUSTERS: [&str; 6] = [
     "crm-fence-peer",
     "crm-unfence-peer",
@@ -61,7 +62,7 @@ pub fn plan(inputs: &[Input], machine: &Machine, plan: &mut Plan) {
     plan.at_last("with plinthd running, `drbdadm up all` with Plinth's drbdadm, and `systemctl enable plinth-drbd` unless a cluster brings the resources up");
 }
 
-/// The reader shows a value that it refuses.
+/// Hides the shared secret, because the parser's error messages quote a rejected value.
 fn without_secret(problem: &str) -> String {
     match problem.split_once(": ") {
         Some((place, rest)) if rest.contains("shared-secret") && rest.contains('\'') => {
@@ -73,7 +74,8 @@ fn without_secret(problem: &str) -> String {
     }
 }
 
-/// The configuration that the machine is to have; it is written where the machine's own does not have all of `given`.
+/// Returns the configuration that the host should have. Plans to write it if the host's current configuration lacks anything in
+/// `given`.
 fn settle(given: &[String], machine: &Machine, plan: &mut Plan) -> Result<Reading, Vec<String>> {
     let root = &machine.root;
     let main = main_file(root);
@@ -108,7 +110,7 @@ fn settle(given: &[String], machine: &Machine, plan: &mut Plan) -> Result<Readin
     Ok(reading)
 }
 
-/// A dump without its comments, which say where things came from and whom they are for.
+/// Strips the comments from a dump. They only say where each part came from and which host it is for.
 fn plain(dumped: &str) -> String {
     dumped.lines().filter(|line| !line.starts_with('#')).flat_map(|line| [line, "\n"]).collect()
 }
@@ -147,7 +149,7 @@ fn options(configuration: &Configuration, resource: &Resource, plan: &mut Plan) 
     }
 }
 
-/// Whether a /proc/drbd has the minor with a disk or a connection.
+/// Whether `file`, in the format of /proc/drbd, lists the minor with a disk or a connection.
 fn is_listed(machine: &Machine, file: &str, minor: u32) -> bool {
     let text = std::fs::read_to_string(machine.root.join(file)).unwrap_or_default();
     text.lines()
@@ -166,7 +168,7 @@ fn metadata(resource: &str, volume: &Volume, machine: &Machine, plan: &mut Plan)
     {
         return plan.carried(format!("{what}: Plinth has it already"));
     }
-    // The module of DRBD 9 lists nothing in /proc/drbd.
+    // The DRBD 9 module lists no devices in /proc/drbd, so also check sysfs.
     let in_kernel = is_listed(machine, "/proc/drbd", minor)
         || machine.root.join(format!("/sys/block/drbd{minor}")).exists();
     let (block, bytes) = match superblock_at(disk, place) {

@@ -1,11 +1,12 @@
-//! A cluster.conf that is built piece by piece. The daemon's readers judge each piece, so that one which they refuse costs itself alone.
+//! Builds a cluster.conf incrementally. The daemon's parsers validate each addition, so an invalid item is dropped without
+//! affecting the others.
 
 use ha_conf::draft::{Draft, Element, is_resource};
 
 use crate::Machine;
 use crate::plan::Plan;
 
-/// Resources, constraints and commands of one import: each has the whole file read again.
+/// The maximum number of resources, constraints or commands in one import. Each one causes the whole file to be parsed again.
 pub const PIECES_MAX: usize = 2000;
 
 #[derive(Clone, Default)]
@@ -16,12 +17,12 @@ pub struct Member {
     pub other_names: Vec<String>,
 }
 
-/// A cluster without fencing and services.
+/// A cluster's name, nodes and settings, without fencing or services.
 #[derive(Clone, Default)]
 pub struct Members {
     pub name: Option<String>,
     pub nodes: Vec<Member>,
-    /// Section, attribute, value.
+    /// Each setting's section, attribute and value.
     pub settings: Vec<(&'static str, &'static str, String)>,
 }
 
@@ -35,7 +36,7 @@ impl Members {
         self.settings.iter().any(|(_, own, _)| *own == name)
     }
 
-    /// One of two nodes goes on alone, once it has fenced the other one.
+    /// Enables two-node mode, in which one node continues alone after it has fenced the other.
     pub fn set_two_node(&mut self) {
         self.set("cman", "two_node", "1");
         self.set("cman", "expected_votes", "1");
@@ -73,7 +74,7 @@ pub struct Builder<'a> {
     pub draft: Draft,
     pub plan: &'a mut Plan,
     pub machine: &'a Machine,
-    /// Without services: a piece that names no other one is tried here.
+    /// A draft without services, for validating items that refer to no other item.
     empty: Draft,
 }
 
@@ -102,7 +103,7 @@ impl<'a> Builder<'a> {
         self.draft.nodes().map(|node| node.text("name").to_owned()).collect()
     }
 
-    /// Makes a change, unless it is refused.
+    /// Applies `edit` if the result is valid.
     pub fn change(&mut self, edit: impl FnOnce(&mut Draft)) -> Result<(), String> {
         let mut next = self.draft.clone();
         edit(&mut next);
@@ -111,14 +112,14 @@ impl<'a> Builder<'a> {
         Ok(())
     }
 
-    /// Whether a resource could stand by itself.
+    /// Checks whether a resource is valid on its own.
     pub fn allows(&self, resource: Element) -> Result<(), String> {
         let mut alone = self.empty.clone();
         alone.add(resource);
         judge(&alone.text()?)
     }
 
-    /// Runs a command of pcs; what it warns of.
+    /// Applies a pcs command to the draft, and returns its warnings.
     pub fn pcs(&mut self, words: &[String]) -> Result<Vec<String>, String> {
         let (text, warnings) =
             ha_pcs::apply(words, &self.draft.text()?, &|agent| self.machine.fence_agent(agent))?;
@@ -126,7 +127,7 @@ impl<'a> Builder<'a> {
         Ok(warnings)
     }
 
-    /// Keeps a resource from running, since something that it went by is missing.
+    /// Marks a resource as stopped, because something that it depends on could not be imported.
     pub fn hold(&mut self, id: &str) {
         let Some(top) = self.draft.way_to(id).first().map(|top| top.id().to_owned()) else { return };
         if let Some(resource) = self.draft.resource_mut(&top).ok().filter(|resource| is_resource(resource)) {
@@ -138,7 +139,7 @@ impl<'a> Builder<'a> {
     }
 }
 
-/// A primitive with those of its parameters that have a value.
+/// Builds a primitive, omitting parameters with an empty value.
 pub fn primitive<T: AsRef<str>>(id: &str, agent: &str, parameters: &[(T, String)]) -> Element {
     let mut all = Element::new("params");
     parameters.iter().for_each(|(name, value)| all.assign(name.as_ref(), value));

@@ -1,4 +1,4 @@
-//! pacemaker's CIB: properties, defaults, nodes, resources and fence devices.
+//! Converts Pacemaker's CIB: properties, defaults, nodes, resources and fence devices.
 
 use std::collections::BTreeSet;
 
@@ -12,14 +12,14 @@ use crate::input::Input;
 use crate::plan::Plan;
 
 const NODES_MAX: u32 = 1_000_000;
-/// Elements that are begun and not ended; the parser recurses.
+/// The maximum nesting depth of elements, because the parser is recursive.
 const DEPTH_MAX: usize = 64;
-/// Agents that need attributes of nodes, or notifications, whatever their parameters are.
+/// Agents that always need node attributes or notifications, regardless of their parameters.
 const UNFIT: [&str; 6] = ["ping", "pingd", "galera", "redis", "remote", "ethmonitor"];
-/// Meta attributes without which a resource would be touched, or run, where it was not to.
+/// Meta attributes that cannot be dropped safely: without them, a resource could be managed or started when it should not be.
 const VITAL: [&str; 7] =
     ["target-role", "is-managed", "maintenance", "clone-max", "master-max", "promoted-max", "remote-node"];
-/// What the cluster says of itself.
+/// Informational properties that the cluster sets itself.
 const TOLD: [&str; 4] = ["dc-version", "cluster-infrastructure", "cluster-name", "last-lrm-refresh"];
 
 pub fn open(input: &Input) -> Result<Document<'_>, String> {
@@ -66,7 +66,7 @@ pub fn section<'a>(document: &'a Document<'_>, name: &'static str) -> impl Itera
         .filter(Xml::is_element)
 }
 
-/// What an element stands for, which may be another one.
+/// Resolves an `id-ref` to the element that it names. Any other element is returned unchanged.
 pub fn referred<'a>(node: Xml<'a, 'a>) -> Xml<'a, 'a> {
     let Some(wanted) = node.attribute("id-ref") else { return node };
     node.document()
@@ -79,7 +79,8 @@ pub fn value<'a>(pairs: &'a Pairs, name: &str) -> Option<&'a str> {
     pairs.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
 }
 
-/// The values of `sets`, of which the first of each name counts; and whether a set was left out for its rule.
+/// Merges the name/value pairs of `sets`; the first value of each name wins. Also returns whether a set was skipped because it
+/// has a rule.
 pub fn pairs<'a>(sets: impl Iterator<Item = Xml<'a, 'a>>) -> (Pairs, bool) {
     let mut sets: Vec<Xml> = sets.map(referred).collect();
     sets.sort_by_key(|set| {
@@ -103,7 +104,7 @@ pub fn is_on(text: Option<&str>) -> Option<bool> {
     text.and_then(base::switch)
 }
 
-/// Gives `members` what only the CIB has.
+/// Completes `members` with information that only the CIB has.
 pub fn complete(document: &Document<'_>, members: &mut Members, plan: &mut Plan) {
     let (properties, _) = pairs(section(document, "crm_config"));
     members.name = members.name.take().or(value(&properties, "cluster-name").map(Into::into));
@@ -114,7 +115,7 @@ pub fn complete(document: &Document<'_>, members: &mut Members, plan: &mut Plan)
         let is_known = members.nodes.iter().any(|node| base::text::same_name(&node.name, name));
         match members.nodes.iter_mut().find(|node| node.id.as_deref() == Some(number)) {
             _ if is_known => {}
-            // corosync knows it by its address.
+            // corosync.conf lists this node by its address.
             Some(node) if has_list => {
                 node.other_names.insert(0, std::mem::replace(&mut node.name, name.into()));
             }
@@ -141,13 +142,13 @@ pub fn complete(document: &Document<'_>, members: &mut Members, plan: &mut Plan)
 struct Reader<'a, 'b> {
     document: &'a Document<'a>,
     builder: &'a mut Builder<'b>,
-    /// Defaults of meta attributes that `rm` cannot have.
+    /// Meta attribute defaults that the `rm` element cannot hold.
     inherited: Pairs,
-    /// What all devices are told to do, unless they say.
+    /// The default action for fence devices that do not specify one.
     action: Option<String>,
-    /// Resources of which a part is missing.
+    /// Resources that were not imported completely, and must therefore stay stopped.
     held: Vec<String>,
-    /// Resources that are left out, and that nothing has to wait for.
+    /// Resources that are omitted because they are not needed, so constraints on them can be dropped.
     needless: BTreeSet<String>,
 }
 
@@ -203,7 +204,7 @@ pub fn convert(document: &Document<'_>, builder: &mut Builder<'_>) -> Result<(),
     Ok(())
 }
 
-/// The permanent ones.
+/// A node's permanent attributes.
 pub fn node_attributes(document: &Document<'_>, name: &str) -> Pairs {
     let own = section(document, "nodes")
         .filter(|node| node.attribute("uname").is_some_and(|own| base::text::same_name(own, name)));
@@ -270,7 +271,8 @@ impl<'a> Reader<'a, '_> {
         }
     }
 
-    /// `around` puts a resource where it will stand, as far as that decides what it may have. None: it is left out, and that is said.
+    /// Converts a resource. `around` wraps it in its future parents, which affect what settings are valid. `None` means that it
+    /// was omitted and reported.
     fn resource(&mut self, node: Xml<'a, 'a>, around: &dyn Fn(Element) -> Element) -> Option<Element> {
         let template = node
             .attribute("template")
@@ -353,7 +355,7 @@ impl<'a> Reader<'a, '_> {
         let layers = || [node].into_iter().chain(template);
         let [class, provider, kind] = ["class", "provider", "type"]
             .map(|name| layers().find_map(|layer| layer.attribute(name)).unwrap_or_default());
-        // A primitive has the parameters of what it is in, too.
+        // A primitive also inherits the parameters of its group or clone.
         let outer = node.ancestors().skip(1).take_while(|own| tag(*own) != "resources");
         let (mut parameters, is_ruled) =
             pairs(layers().chain(outer).flat_map(|layer| named(layer, "instance_attributes")));
@@ -427,7 +429,7 @@ impl<'a> Reader<'a, '_> {
             op.attributes().map(|attribute| (attribute.name().to_owned(), attribute.value().to_owned()));
         let mut all: Pairs = own.chain(pairs(op.children().filter(Xml::is_element)).0).collect();
         all.retain(|(own, _)| own != "id" && own != "name" && (own != "interval" || name == "monitor"));
-        // Which answers to a failure there are depends on the role.
+        // Apply the role first, because the valid failure actions depend on it.
         all.sort_by_key(|(name, _)| name != "role");
         let allows = |op: &Element| self.builder.allows(around(element.clone().around(op.clone())));
         let (mut new, mut refused) = (Element::new("op").with("name", name), Vec::new());

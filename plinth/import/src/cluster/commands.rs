@@ -1,11 +1,12 @@
-//! Commands of pcs, as `pcs config --output-format=cmd` and its like print them. They change the new file, and nothing is run.
+//! Converts pcs commands, as printed by `pcs config --output-format=cmd` and similar. They only edit the new file; nothing is
+//! executed.
 
 use super::build::{Builder, PIECES_MAX};
 use super::{agents, stonith};
 use crate::input::Input;
 use crate::plan::Plan;
 
-/// Without the copy of the CIB that it works on, and what ends a command for a shell.
+/// Strips `-f` with its CIB copy, the shell's command terminator, and options that have no effect.
 fn plain(mut words: Vec<String>) -> Vec<String> {
     if let Some(last) = words.last_mut().filter(|last| last.ends_with(';')) {
         last.pop();

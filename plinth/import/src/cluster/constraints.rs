@@ -1,5 +1,5 @@
-//! The CIB's constraints as plain ones: sets become pairs, and rules are decided for each node now. A resource that loses a mandatory one
-//! is stopped.
+//! Converts the CIB's constraints to simple ones: sets become pairs, and rules are evaluated for each node at import time. A
+//! resource that loses a mandatory constraint is stopped.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use roxmltree::{Document, Node as Xml};
 use super::build::{Builder, PIECES_MAX};
 use super::cib::{id, is_on, named, node_attributes, referred, section, tag, value};
 
-/// Rules in each other.
+/// The maximum nesting depth of rules.
 const RULE_DEPTH_MAX: usize = 8;
 
 /// A resource in a constraint, with its role or action.
@@ -44,7 +44,7 @@ fn is_infinite(score: &str) -> bool {
 }
 
 impl<'a> Reader<'a, '_> {
-    /// What a name stands for: a tag or a template for several.
+    /// Expands a name to resource IDs. A tag or template can stand for several resources.
     fn meant(&self, name: &'a str) -> Vec<&'a str> {
         let tagged = section(self.document, "tags")
             .filter(|own| id(*own) == name)
@@ -60,7 +60,7 @@ impl<'a> Reader<'a, '_> {
         named(set, "resource_ref").flat_map(|own| self.meant(id(own))).collect()
     }
 
-    /// Those that a location or a ticket is about.
+    /// The resources to which a location or ticket constraint applies.
     fn resources(&self, node: Xml<'a, 'a>) -> Vec<String> {
         let sets = named(node, "resource_set").flat_map(|set| self.members(set));
         node.attribute("rsc")
@@ -76,7 +76,7 @@ impl<'a> Reader<'a, '_> {
         held.iter().for_each(|id| self.builder.hold(id.as_ref()));
     }
 
-    /// `held`: the resources that must not run without it.
+    /// Adds a constraint. If that fails, the resources in `held` are stopped, because they must not run without it.
     fn add(&mut self, node: Xml<'_, '_>, mut constraint: Element, held: &[&str]) {
         if ha_conf::draft::named_by(&constraint).any(|name| self.needless.contains(name)) {
             return;
@@ -121,7 +121,8 @@ impl<'a> Reader<'a, '_> {
         let rules: Vec<Xml> = named(node, "rule").map(referred).collect();
         for rule in if rules.is_empty() { vec![node] } else { rules } {
             let score = rule.attribute("score").unwrap_or_default();
-            // A wish can be missed. Where nothing runs but by a location, nothing gets worse without one.
+            // Only a lost ban stops the resource. Losing a preference is safe, even if resources run only on nodes that a
+            // location allows.
             let is_ban = score.starts_with('-') || rule.has_attribute("score-attribute");
             let held: Vec<&str> = resources.iter().map(String::as_str).filter(|_| is_ban).collect();
             let nodes = match self.nodes(rule) {
@@ -153,7 +154,7 @@ impl<'a> Reader<'a, '_> {
         }
     }
 
-    /// Those that a location or its rule is about.
+    /// The nodes that a location or its rule matches.
     fn nodes(&mut self, rule: Xml<'a, 'a>) -> Result<Vec<String>, String> {
         if rule.has_attribute("score-attribute") {
             return Err("its score is an attribute of nodes, which there are not".into());
@@ -224,7 +225,7 @@ impl<'a> Reader<'a, '_> {
         })
     }
 
-    /// The two sides of a plain constraint.
+    /// The resource pairs of a constraint that has no sets.
     fn sides(&self, node: Xml<'a, 'a>, [one, other]: [(&str, &str); 2]) -> Vec<[Side<'a>; 2]> {
         let side = |(name, how): (&str, &str)| -> Vec<Side<'a>> {
             node.attribute(name)
@@ -236,7 +237,7 @@ impl<'a> Reader<'a, '_> {
         product(&side(one), &side(other))
     }
 
-    /// The members of each set with their role or action, and whether they count in turn.
+    /// Each set's members with their role or action, and whether the set is sequential.
     fn sets(&self, node: Xml<'a, 'a>, how: &str) -> Vec<(Vec<Side<'a>>, bool)> {
         let set = |set: Xml<'a, 'a>| {
             let members = self.members(set).into_iter().filter(|name| !self.needless.contains(*name));
@@ -255,7 +256,7 @@ impl<'a> Reader<'a, '_> {
             .unwrap_or("0");
         let mut pairs = self.sides(node, [("rsc", "rsc-role"), ("with-rsc", "with-rsc-role")]);
         let sets = self.sets(node, "role");
-        // Within a set each follows those before it; a set follows the one after it.
+        // Within a set, each member is placed relative to those before it. A set is placed relative to the next set.
         for (members, _) in sets.iter().filter(|(_, in_turn)| *in_turn) {
             for at in 1..members.len() {
                 pairs.extend(product(
@@ -320,12 +321,12 @@ impl<'a> Reader<'a, '_> {
                     .find(|own| Some(own.0) == action)
                     .map(|own| own.1)
             };
-            // An order of stops is the same as the opposite one of starts.
+            // A symmetrical stop order is equivalent to the reverse start order.
             if let Some((one, other)) = opposite(first.1).zip(opposite(then.1)).filter(|_| is_symmetrical) {
                 (first, then) = ((then.0, Some(other)), (first.0, Some(one)));
             }
             let mut new = Element::new("order").with("id", "").with("first", first.0).with("then", then.0);
-            // A clone that is not promotable is only started.
+            // A clone that is not promotable can only be started.
             let can_promote =
                 self.builder.draft.clone_of(then.0).is_some_and(|clone| clone.is_on("promotable"));
             let then_action = then.1.filter(|action| *action != "promote" || can_promote);
@@ -339,7 +340,7 @@ impl<'a> Reader<'a, '_> {
     }
 }
 
-/// The members of a set that its neighbour has to do with: the first or the `last` one where they count in turn.
+/// The members that relate to a neighboring set: the first or `last` member of a sequential set, otherwise all of them.
 fn end<'s, 'a>((members, in_turn): &'s (Vec<Side<'a>>, bool), last: bool) -> &'s [Side<'a>] {
     match (in_turn, last) {
         (false, _) => members,

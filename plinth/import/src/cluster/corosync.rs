@@ -1,4 +1,4 @@
-//! corosync.conf of corosync 1 to 3: sections in braces, and `name: value`.
+//! Reads corosync.conf of Corosync 1 to 3, which consists of sections in braces and `name: value` lines.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,10 @@ use crate::input::Input;
 use crate::plan::Plan;
 
 const DEPTH_MAX: usize = 8;
-/// Of corosync 3, milliseconds; each node after the second adds the coefficient.
+/// Corosync 3's default token timeout, in milliseconds. Each node after the second adds the coefficient.
 const TOKEN: u64 = 3000;
 const TOKEN_COEFFICIENT: u64 = 650;
-/// Settings that cluster.conf has under their own or another name.
+/// Settings that map directly to a cluster.conf section and attribute.
 const SAME: [(&str, &str, &str); 10] = [
     ("totem.consensus", "totem", "consensus"),
     ("totem.join", "totem", "join"),
@@ -26,7 +26,7 @@ const SAME: [(&str, &str, &str); 10] = [
 
 type Values = BTreeMap<String, String>;
 
-/// All values by their whole names, the first one of each; and those of each node.
+/// Returns the global values by their dotted names, and each node's values. The first value of each name wins.
 fn parse(input: &Input) -> Result<(Values, Vec<Values>), String> {
     let (mut values, mut nodes, mut open) = (Values::new(), Vec::<Values>::new(), Vec::<&str>::new());
     let lines = input.lines();
@@ -97,7 +97,7 @@ pub fn read(input: &Input, plan: &mut Plan) -> Result<Members, String> {
         number("totem.token", TOKEN)? + beyond_two * number("totem.token_coefficient", TOKEN_COEFFICIENT)?;
     members.set("totem", "token", token.to_string());
     let has_two = number("quorum.two_node", 0)? == 1;
-    // corosync expects a fenced node back.
+    // Corosync keeps counting a fenced node in the expected votes.
     members.set("cman", "lower_after_fence", "0");
     for (own, section, name) in SAME {
         values.remove(own).into_iter().for_each(|value| members.set(section, name, value));

@@ -1,4 +1,4 @@
-//! heartbeat's haresources: each line is a group that prefers its node.
+//! Converts Heartbeat's haresources. Each line becomes a group that prefers the line's node.
 
 use std::net::IpAddr;
 
@@ -7,10 +7,10 @@ use ha_conf::draft::Element;
 use super::build::{Builder, PIECES_MAX, primitive};
 use crate::input::Input;
 
-/// Of the group's own node.
+/// The location score of a group's preferred node.
 const SCORE: &str = "100";
 
-/// heartbeat's scripts as agents, with the names of their arguments.
+/// Maps Heartbeat's scripts to agents, with parameter names for their positional arguments.
 const AGENTS: [(&str, &str, &[&str]); 11] = [
     ("Filesystem", "ocf:plinth:Filesystem", &["device", "directory", "fstype", "options"]),
     ("LVM", "ocf:plinth:LVM-activate", &["vgname"]),
@@ -27,7 +27,7 @@ const AGENTS: [(&str, &str, &[&str]); 11] = [
 
 type Parameters = Vec<(&'static str, String)>;
 
-/// `ADDRESS[/BITS][/INTERFACE][/BROADCAST]`
+/// Parses `ADDRESS[/BITS][/INTERFACE][/BROADCAST]`.
 fn address(text: &str) -> Option<Parameters> {
     let mut parts = text.split('/');
     let mut all = vec![("ip", parts.next()?.parse::<IpAddr>().ok()?.to_string())];
@@ -46,7 +46,7 @@ fn address(text: &str) -> Option<Parameters> {
     Some(all)
 }
 
-/// The agent for one word of a line, and its parameters.
+/// Returns the agent and parameters for one word of a line.
 fn agent(word: &str, builder: &mut Builder<'_>) -> Result<(String, Parameters), String> {
     let (name, rest) = word.split_once("::").unwrap_or((word, ""));
     let is_address = matches!(name, "IPaddr" | "IPaddr2" | "IPv6addr");
@@ -84,7 +84,7 @@ fn agent(word: &str, builder: &mut Builder<'_>) -> Result<(String, Parameters), 
     }
 }
 
-/// A word of the file as a part of an id.
+/// Sanitizes a word from the file for use in an ID.
 fn plain(text: &str) -> String {
     text.trim_matches('/')
         .chars()
@@ -100,7 +100,7 @@ pub fn convert(input: &Input, fails_back: bool, builder: &mut Builder<'_>) -> Re
     }
     builder.change(|draft| {
         draft.rm_mut().set("resource-stickiness", if fails_back { "0" } else { "INFINITY" });
-        // heartbeat waits for its scripts, and these may run fsck.
+        // Use a long timeout, because Heartbeat waits for its scripts, which may run fsck.
         draft.set_op_default("timeout", "300s");
     })?;
     for (index, (number, line)) in (1..).zip(&lines) {
@@ -136,7 +136,7 @@ fn group(builder: &mut Builder<'_>, id: &str, node: &str, words: &[&str], at: &s
             })
         });
         if let Err(why) = added {
-            // Its arguments may be passwords.
+            // Omit the arguments, because they may contain passwords.
             builder.plan.lost(format!("{at}: {}: {why}", word.split("::").next().unwrap_or_default()));
             is_whole = false;
         }
@@ -167,11 +167,12 @@ fn group(builder: &mut Builder<'_>, id: &str, node: &str, words: &[&str], at: &s
     Ok(())
 }
 
-/// `drbddisk` only changed the role; the clone brings the resource up, too. Gives its id.
+/// Adds a promotable clone for a DRBD resource, and returns its ID. Unlike `drbddisk`, which only changed the role, the clone
+/// also brings the resource up.
 fn replica(builder: &mut Builder<'_>, resource: &str) -> Result<String, String> {
     let id = builder.draft.free_id(&format!("drbd-{}", plain(resource)));
     let monitor = |interval| Element::new("op").with("name", "monitor").with("interval", interval);
-    // Both nodes are equally fit where both have the data, so that the group's wishes decide.
+    // Give both nodes the same promotion score if both have the data, so that the group's location preference decides.
     let parameters = [("drbd_resource", resource.into()), ("adjust_master_score", "0 0 1000 10000".into())];
     let disk = primitive(&id, "ocf:plinth:drbd", &parameters)
         .around(monitor("20s"))

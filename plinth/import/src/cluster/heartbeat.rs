@@ -1,23 +1,23 @@
-//! heartbeat's ha.cf.
+//! Reads Heartbeat's ha.cf.
 
 use super::build::{Builder, Member, Members};
 use super::stonith;
 use crate::input::Input;
 use crate::plan::Plan;
 
-/// The parameters of `external/ipmi` in a line of ha.cf.
+/// The positional parameters of `external/ipmi` in ha.cf.
 const IPMI: [&str; 5] = ["hostname", "ipaddr", "userid", "passwd", "interface"];
 
 pub struct Heartbeat {
     pub members: Members,
-    /// pacemaker has the resources.
+    /// Whether Pacemaker manages the resources.
     pub has_crm: bool,
     pub fails_back: bool,
-    /// The words after `stonith_host` and its node.
+    /// The words of each `stonith_host` line that follow the node name.
     devices: Vec<Vec<String>>,
 }
 
-/// A time as cluster.conf takes it: heartbeat has fractions of seconds.
+/// Converts a time to cluster.conf's syntax. Heartbeat allows fractional seconds.
 fn time(word: &str) -> String {
     match word.parse::<f64>() {
         Ok(seconds) if word.contains('.') => format!("{:.0}ms", seconds * 1000.0),
@@ -28,7 +28,7 @@ fn time(word: &str) -> String {
 pub fn read(input: &Input, plan: &mut Plan) -> Result<Heartbeat, String> {
     let members = Members { name: Some("linux-ha".into()), ..Members::default() };
     let mut read = Heartbeat { members, has_crm: false, fails_back: true, devices: Vec::new() };
-    // heartbeat's own defaults.
+    // Heartbeat's defaults.
     read.members.set("cman", "port", "694");
     read.members.set("heartbeat", "deadtime", "30");
     let mut idle = Vec::new();

@@ -1,4 +1,4 @@
-//! Clusters of RHCS, heartbeat and corosync with pacemaker as cluster.conf.
+//! Converts RHCS, Heartbeat and Corosync/Pacemaker clusters to cluster.conf.
 
 mod agents;
 mod build;
@@ -19,7 +19,7 @@ use crate::Machine;
 use crate::input::{self, Input, Kind, one};
 use crate::plan::Plan;
 
-/// rgmanager's resources that need no agent of its own.
+/// The rgmanager resource types that need none of rgmanager's agent scripts.
 const BUILT_IN: [&str; 9] = ["service", "ip", "fs", "clusterfs", "netfs", "lvm", "drbd", "script", "action"];
 
 pub fn plan(inputs: &[Input], machine: &Machine, plan: &mut Plan) {
@@ -129,7 +129,8 @@ fn of_rhcs(input: &Input, machine: &Machine, plan: &mut Plan) -> Result<(), Stri
     conclude(draft, &input.name, "rgmanager gfs2 clvmd cman", machine, plan)
 }
 
-/// Has the daemon's readers judge `draft`, and puts it in the place of the node's file. `old`: the services that ran it.
+/// Validates `draft` with the daemon's parsers, and plans to replace the node's cluster.conf with it. `old` lists the old
+/// cluster's system services.
 fn conclude(
     mut draft: Draft,
     name: &str,
@@ -141,7 +142,7 @@ fn conclude(
     if let Some(present) =
         input::bytes(&path).ok().and_then(|bytes| Draft::open(&input::decoded(&bytes)).ok())
     {
-        // Nodes go by the file with the greatest version.
+        // Nodes use the file with the highest version, so a changed file needs a higher one.
         let own = draft.version();
         draft.set_version(present.version());
         draft = if draft.cluster() == present.cluster() {
@@ -188,7 +189,7 @@ fn conclude(
     Ok(())
 }
 
-/// Says which of them are not on this machine.
+/// Reports the resource agents that this host lacks.
 fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &Machine, plan: &mut Plan) {
     for element in rm
         .definitions
@@ -222,7 +223,7 @@ fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &Machine, plan:
 }
 
 impl Machine {
-    /// Any other program would be run for the question.
+    /// Queries a fence agent's metadata. The name must start with `fence_`, because the query executes the program.
     fn fence_agent(&self, name: &str) -> ha_conf::Known {
         let is_agent = name.rsplit('/').next().is_some_and(|file| file.starts_with("fence_"));
         if self.is_real && is_agent { ha_engine::describe_agent(name) } else { ha_conf::Known::Silent }

@@ -1,15 +1,15 @@
-//! pacemaker's and heartbeat's fence devices. One that might say "off" of a node which it did not reach is left out: the cluster then
-//! waits for a person.
+//! Converts Pacemaker and Heartbeat fence devices. A device is omitted if it might report success without having reached the
+//! node. The cluster then waits for an administrator instead.
 
 use super::build::Builder;
 
 pub type Pairs = Vec<(String, String)>;
 
-/// Agents that find a node by its name alone.
+/// Agents that need only a node's name to find it.
 const BY_NAME: [&str; 4] = ["fence_scsi", "fence_sbd", "fence_kdump", "fence_plinth"];
 const HOSTS: [&str; 2] = ["pcmk_host_list", "pcmk_host_map"];
 
-/// cluster-glue's plugin for IPMI as the fence agent.
+/// Translates the parameters of cluster-glue's IPMI plugin to those of the fence agent.
 fn of_ipmi(parameters: Pairs) -> Pairs {
     let one = |(name, value): (String, String)| {
         let (name, value) = match name.as_str() {
@@ -61,7 +61,7 @@ fn try_to_add(
             "pacemaker asked {agent} whom it can fence, and here that has to be said: give it pcmk_host_list or pcmk_host_map"
         ));
     }
-    // What the agent lacks is said of the whole file.
+    // Problems with the agent itself are reported later, for the whole file.
     let is_own = |warning: &&String| warning.contains("is left out");
     warnings
         .iter()
@@ -70,11 +70,12 @@ fn try_to_add(
     Ok(())
 }
 
-/// Whether a device that is told of no nodes can tell them apart.
+/// Whether a device without a host list or map can distinguish the nodes.
 fn finds_nodes(builder: &Builder<'_>, id: &str) -> bool {
     let uses = builder.draft.fenced_by(id);
     let has_ports = uses.iter().all(|(_, uses)| uses.iter().all(|used| used.get("port").is_some()));
-    // A machine's own controller takes its address for the port, and switches that machine whatever it is told.
+    // An agent for a host's own controller (`port_as_ip`) uses its address as the port, and switches that host regardless of the
+    // requested node.
     let is_switch = |agent: &str| match builder.machine.fence_agent(agent) {
         ha_conf::Known::Told(metadata) => {
             metadata.parameters.iter().all(|parameter| parameter.name != "port_as_ip")
@@ -86,7 +87,8 @@ fn finds_nodes(builder: &Builder<'_>, id: &str) -> bool {
     })
 }
 
-/// A level of one node. Of one that is not whole no device may count alone: it may be one of two supplies.
+/// Adds a fencing level for one node. If the level is incomplete, none of its devices may be used alone, because a device may
+/// control only one of two power supplies.
 pub fn add_level(builder: &mut Builder<'_>, node: &str, index: &str, devices: &str) {
     let names: Vec<&str> = devices.split([',', ' ']).filter(|name| !name.is_empty()).collect();
     let fences =
