@@ -1,4 +1,4 @@
-//! The files that are imported: where they usually are, and what each is by its content.
+//! Finds the files to import at their usual paths, and identifies each file's kind from its content.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ const LIO: [&str; 2] = ["/etc/rtslib-fb-target/saveconfig.json", "/etc/target/sa
 const COROSYNC: [&str; 1] = ["/etc/corosync/corosync.conf"];
 const CIB: [&str; 2] = ["/var/lib/pacemaker/cib/cib.xml", "/var/lib/heartbeat/crm/cib.xml"];
 const HEARTBEAT: [&str; 2] = ["/etc/ha.d/ha.cf", "/etc/heartbeat/ha.cf"];
-/// A target of Plinth has run where this is.
+/// If this file exists, a Plinth target has run on the host.
 const INSTANCE: &str = "/var/lib/plinth/instance-id";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -57,7 +57,7 @@ impl Kind {
     }
 
     fn of(text: &str) -> Option<Kind> {
-        // The first that fits.
+        // The first matching pattern wins.
         const MARKS: [(Kind, &str); 11] = [
             (Kind::Lio, r#"\A\s*\{[\s\S]*"(storage_objects|fabric_modules|tpgs)""#),
             (Kind::Cib, r"\A\s*<(?:[?!][^>]*>[\s\S]*?<)?(cib|configuration)[\s>]"),
@@ -82,7 +82,7 @@ impl Kind {
     }
 }
 
-/// Whether it is the output of `crm configure show` or a script of such commands. Its `node` lines look like those of ha.cf.
+/// Whether `text` is the output of `crm configure show` or a script of such commands. Its `node` lines resemble those of ha.cf.
 fn is_crm_syntax(text: &str) -> bool {
     static STATEMENT: LazyLock<Regex> = LazyLock::new(|| {
         let mark = r"(?m)^[ \t]*(crm[ \t]+configure[ \t]+)?(primitive[ \t]+[\w.-]+[ \t]+\S|(property|rsc_defaults|op_defaults)[ \t]+\S*[=:\\]|node[ \t]+(\d+:[ \t]|\$id=))";
@@ -91,7 +91,7 @@ fn is_crm_syntax(text: &str) -> bool {
     matches!(Kind::of(text), None | Some(Kind::HaCf | Kind::Haresources)) && STATEMENT.is_match(text)
 }
 
-/// Whether it has nothing but what a stock `tgt-admin --dump` writes.
+/// Whether `text` contains only what a stock `tgt-admin --dump` writes.
 fn is_dump(text: &str) -> bool {
     const WORDS: [&str; 7] = [
         "default-driver",
@@ -111,10 +111,10 @@ fn is_dump(text: &str) -> bool {
 
 pub struct Input {
     pub path: PathBuf,
-    /// For people.
+    /// The name to use in messages.
     pub name: String,
     pub kind: Kind,
-    /// Its lines end with LF, unless it is a cluster.conf: that stays as it is.
+    /// The content, with line endings normalized to LF. A cluster.conf is left unchanged.
     pub text: String,
 }
 
@@ -133,7 +133,7 @@ impl Input {
                  and import that CIB instead"
             ));
         }
-        // Any sentence looks like a line of haresources.
+        // Almost any sentence matches the haresources pattern, so require further evidence.
         let is_plausible =
             |kind: &Kind| *kind != Kind::Haresources || name.contains("haresources") || has_resource(&text);
         let kind = Kind::of(&text).filter(is_plausible).ok_or_else(|| {
@@ -152,13 +152,13 @@ impl Input {
         Input::of(&std::path::absolute(path).unwrap_or_else(|_| path.into()), &bytes)
     }
 
-    /// Whether it is the file at `path`, by whatever name.
+    /// Whether this input is the file at `path`, after resolving links.
     pub fn is_at(&self, path: &Path) -> bool {
         std::fs::canonicalize(path)
             .is_ok_and(|path| std::fs::canonicalize(&self.path).is_ok_and(|own| own == path))
     }
 
-    /// Lines that say something, with their numbers; `\` continues one.
+    /// The lines with their numbers, without comments and blank lines. A trailing `\` continues a line.
     pub fn lines(&self) -> Vec<(usize, String)> {
         let (mut all, mut goes_on) = (Vec::<(usize, String)>::new(), false);
         for (at, line) in self.text.lines().enumerate() {
@@ -191,12 +191,12 @@ pub fn bytes(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Bytes that are no text do no harm in comments; a plan refuses to write them.
+/// Decodes a file lossily. Invalid bytes are harmless in comments, and a plan refuses to write them.
 pub fn decoded(bytes: &[u8]) -> String {
     ha_conf::text(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned())
 }
 
-/// The one input of a kind.
+/// Returns the input of the given kind, and reports an error if there are several.
 pub fn one<'a>(inputs: &'a [Input], kind: Kind, plan: &mut Plan) -> Option<&'a Input> {
     let mut all = inputs.iter().filter(|input| input.kind == kind);
     let first = all.next()?;
@@ -218,10 +218,10 @@ pub fn named(paths: &[PathBuf], plan: &mut Plan) -> Vec<Input> {
     all
 }
 
-/// What is at the usual places.
+/// Reads the inputs found at the usual paths.
 pub fn find(machine: &Machine, plan: &mut Plan) -> Vec<Input> {
     let root = &machine.root;
-    // What may not be looked at is an error, not absent.
+    // Treat an inaccessible file as present, so that reading it reports an error.
     let first = |places: &[&str]| {
         places.iter().map(|place| root.join(place)).find(|path| path.try_exists().unwrap_or(true))
     };
@@ -258,7 +258,7 @@ pub fn find(machine: &Machine, plan: &mut Plan) -> Vec<Input> {
     for (path, kind) in found.into_iter().chain(older) {
         match bytes(&path) {
             Ok(bytes) if bytes.trim_ascii().is_empty() => {}
-            // Its place says what it is, also where it has nothing but comments.
+            // The path determines the kind, even if the file contains only comments.
             Ok(bytes) => all.push(match Input::of(&path, &bytes) {
                 Ok(input) => Input { kind, ..input },
                 Err(_) => Input { name: path.display().to_string(), path, kind, text: decoded(&bytes) },
@@ -270,7 +270,7 @@ pub fn find(machine: &Machine, plan: &mut Plan) -> Vec<Input> {
     all
 }
 
-/// What a stock tgtd says of itself, where one answers.
+/// The state of a running stock tgtd, if one responds.
 fn running_tgtd(machine: &Machine) -> Option<Input> {
     let show = |more: &[&str]| {
         let words = ["tgtadm", "--lld", "iscsi", "--op", "show", "--mode"].iter().chain(more);
@@ -281,7 +281,7 @@ fn running_tgtd(machine: &Machine) -> Option<Input> {
         });
         (code == 0).then_some(out)
     };
-    // Only Plinth's own knows JSON.
+    // Only Plinth's target supports `--json`, which distinguishes it from a stock tgtd.
     let targets =
         show(&["target"]).filter(|shown| !shown.is_empty() && show(&["system", "--json"]).is_none())?;
     let text = [show(&["system"])?, show(&["portal"])?, targets].concat();

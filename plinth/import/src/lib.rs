@@ -1,11 +1,12 @@
-//! `plinth import`: the configurations of LIO, tgt, DRBD, RHCS, heartbeat and pacemaker as those of a node (docs/migration/import.md).
+//! `plinth import`: converts LIO, tgt, DRBD, RHCS, Heartbeat and Pacemaker configurations to a node's configuration
+//! (docs/migration/import.md).
 //!
 //! ```text
 //!   input: files, by their content ─▶ targets, drbd, cluster ─▶ Plan: notes, and whole files ─▶ report ─ yes ─▶ apply
 //! ```
 //!
-//! Nothing but `apply` writes. Each file of a plan has passed the reader that the daemon uses. What cannot be said here is left closed
-//! or stopped, and is a note.
+//! Only `apply` writes files. Every file in a plan has been validated by the daemon's own parser. Anything that Plinth cannot
+//! express is left closed or stopped, and reported in a note.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod apply;
@@ -27,7 +28,7 @@ use tool::{Stop, Terminal};
 use crate::input::Input;
 use crate::plan::{Level, Plan};
 
-/// The exit code where something is not carried over.
+/// The exit code if something could not be carried over.
 const INCOMPLETE: i32 = 3;
 
 /// Takes over the configuration of LIO, tgt, DRBD, RHCS, heartbeat or pacemaker
@@ -57,21 +58,21 @@ struct Arguments {
     json: bool,
 }
 
-/// The machine, as far as a plan depends on it.
+/// The properties of the host on which a plan depends.
 struct Machine {
     root: Root,
     variables: BTreeMap<String, String>,
-    /// Agents and devices may be asked.
+    /// Whether agents and devices may be queried.
     is_real: bool,
     trusts_dump: bool,
 }
 
-/// `plinth import`
+/// The entry point of `plinth import`.
 pub fn main(args: &[OsString]) -> i32 {
     Terminal::run("plinth import", args, run)
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     match tool::arguments(args, t) {
         Ok(arguments) => {
@@ -121,8 +122,8 @@ fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) {
     plan.conclude();
 }
 
-/// The files that would be made of `texts` on an empty machine, by their places, and what would be said. For the fuzzer: kinds that
-/// include other files are passed over.
+/// For the fuzzer: returns the files, with their paths, that importing `texts` on an empty host would create, and the report.
+/// File kinds that can include other files are skipped.
 #[cfg(feature = "fuzzing")]
 pub fn rehearse(texts: &[&[u8]]) -> (Vec<(PathBuf, String)>, String) {
     let root = Root::new("/nonexistent");

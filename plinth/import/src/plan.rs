@@ -1,4 +1,4 @@
-//! What an import would do and has to say.
+//! The files that an import would write, and the notes that it reports.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -8,10 +8,10 @@ use serde::Serialize;
 
 use crate::input::{self, Kind};
 
-/// Notes of one level that are told.
+/// The maximum number of notes reported per level.
 const NOTES_MAX: usize = 2000;
 
-/// In the order in which they are told.
+/// The level of a note, in the order in which the levels are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Level {
@@ -19,27 +19,27 @@ pub enum Level {
     Changed,
     Lost,
     ToDo,
-    /// Nothing is written.
+    /// An error prevents all writes.
     Error,
 }
 
-/// A file that is to be another one.
+/// A file to create or replace.
 pub struct File {
     pub path: PathBuf,
     pub text: String,
-    /// What is there now.
+    /// The current content, if the file exists.
     pub before: Option<Vec<u8>>,
     pub is_written: bool,
-    /// Where that went.
+    /// The path of the backup of the previous content.
     pub kept: Option<PathBuf>,
 }
 
 #[derive(Default)]
 pub struct Plan {
     pub read: Vec<(String, Kind)>,
-    /// Without secrets, and each on one line.
+    /// Each note is a single line, with secrets masked.
     pub notes: Vec<(Level, String)>,
-    /// In the order in which they are written.
+    /// The files, in the order in which they are written.
     pub files: Vec<File>,
     told: BTreeSet<(Level, String)>,
     counts: [usize; 5],
@@ -75,7 +75,7 @@ impl Plan {
         self.note(Level::ToDo, text.as_ref());
     }
 
-    /// Something to do once all that is old has been stopped.
+    /// Adds a to-do item for after all of the old services have been stopped.
     pub fn at_last(&mut self, text: &'static str) {
         self.starts.push(text);
     }
@@ -84,7 +84,7 @@ impl Plan {
         self.note(Level::Error, text.as_ref());
     }
 
-    /// One note for all `names` that have no effect, where there are any.
+    /// Adds one note that lists all `names` that have no effect, unless there are none.
     pub fn idle<T: AsRef<str>>(&mut self, what: &str, names: impl IntoIterator<Item = T>) {
         let names: BTreeSet<String> = names.into_iter().map(|name| name.as_ref().to_owned()).collect();
         if !names.is_empty() {
@@ -96,7 +96,7 @@ impl Plan {
         self.counts[level as usize] > 0
     }
 
-    /// `path` is to have `text`, unless it has.
+    /// Plans to write `text` to `path`, unless the file already has that content.
     pub fn write(&mut self, path: PathBuf, text: String) {
         let before = match input::bytes(&path) {
             Ok(bytes) => Some(bytes),
@@ -115,7 +115,7 @@ impl Plan {
         self.files.push(File { path, text, before, is_written: false, kept: None });
     }
 
-    /// A plan with an error is its errors alone: nothing else of it would come true.
+    /// Finalizes the plan. If it has an error, only the errors remain, because nothing else would take effect.
     pub fn conclude(&mut self) {
         std::mem::take(&mut self.starts).into_iter().for_each(|text| self.ask_of_admin(text));
         if self.has(Level::Error) {

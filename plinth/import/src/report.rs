@@ -1,4 +1,4 @@
-//! A plan for people and for programs.
+//! Formats a plan as text and as JSON.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 use crate::input;
 use crate::plan::{File, Level, Plan};
 
-/// Of the JSON object.
+/// The version of the JSON format.
 const VERSION: u32 = 1;
-/// Lines that are the same and are shown beside a change.
+/// The number of unchanged lines shown around a change.
 const CONTEXT: usize = 2;
 
 const TITLES: [(Level, &str); 5] = [
@@ -77,7 +77,7 @@ pub fn json(plan: &Plan, failure: Option<&String>) -> Value {
     })
 }
 
-/// The lines that go and come, with a few around them.
+/// The removed and added lines, with some context.
 fn difference(file: &File) -> Vec<String> {
     let old = tool::secret::hidden(&file.before.as_deref().map(input::decoded).unwrap_or_default());
     let new = tool::secret::hidden(&file.text);
@@ -97,7 +97,8 @@ fn difference(file: &File) -> Vec<String> {
     out
 }
 
-/// Not the shortest difference, but one in linear time: of two lines that differ, the old one goes unless it comes again.
+/// Computes a diff in linear time, though not a minimal one. If two lines differ, the old line is removed unless it occurs later
+/// in the new text.
 fn marked<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
     let mut to_come: BTreeMap<&str, usize> = BTreeMap::new();
     new.iter().for_each(|line| *to_come.entry(line).or_default() += 1);

@@ -16,10 +16,10 @@ use target_daemon::tgtd::{self, Daemon};
 use tool::output::for_shell;
 
 const EXAMPLE: &str = include_str!("../../../examples/targets.conf");
-/// The example's disk, which the demo replaces by its own.
+/// The example's disk, which the demo replaces with its own.
 const EXAMPLE_DISK: &str = "/srv/plinth/disk1.img";
 const TARGET: &str = "iqn.2026-01.com.example:disk1";
-/// The port of iSCSI, where it is free.
+/// The standard iSCSI port, which the demo uses if it is free.
 const PORT: u16 = 3260;
 
 /// Overrides [`DIR`].
@@ -99,11 +99,11 @@ pub fn run(dir: &Path, &Options { size, port }: &Options, full_program: &str) ->
     ended
 }
 
-/// Gives its size.
+/// Creates the disk if necessary, and returns its size in MiB.
 fn make_disk(disk: &Path, mib: u64) -> Result<u64> {
     let file = File::options().write(true).create(true).truncate(false).open(disk);
     let file = file.with_context(|| disk.display().to_string())?;
-    // What is there already keeps its size and its data.
+    // An existing disk keeps its size and data.
     if file.metadata()?.len() == 0 {
         file.set_len(mib << 20).with_context(|| disk.display().to_string())?;
     }

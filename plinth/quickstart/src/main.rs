@@ -1,4 +1,4 @@
-//! `cargo demo`: the single-target demo as a program of its own, so that a first build compiles only the iSCSI target.
+//! `cargo demo`: the single-target demo as a separate program, so that a first build compiles only the iSCSI target.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

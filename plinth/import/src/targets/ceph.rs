@@ -1,4 +1,4 @@
-//! Units on images of Ceph: tgt's `bs-type rbd`, and the handler rbd of LIO's tcmu-runner.
+//! Converts LUNs backed by Ceph images: tgt's `bs-type rbd`, and the rbd handler of LIO's tcmu-runner.
 
 use std::path::Path;
 
@@ -8,14 +8,14 @@ use super::text::{Target, Unit, set};
 use crate::input::Input;
 use crate::plan::Plan;
 
-/// What `bsopts` of an image may have.
+/// The options allowed in an image's `bsopts`.
 const OPTIONS: [&str; 6] = ["conf", "id", "cluster", "timeout", "shared", ALLOW_IN_USE];
 
 fn key(option: &str) -> &str {
     option.split('=').next().unwrap_or_default().trim()
 }
 
-/// `config` is `POOL/IMAGE[;OPTION=VALUE]...`.
+/// Converts a tcmu-runner LUN. `config` has the form `POOL/IMAGE[;OPTION=VALUE]...`.
 pub(super) fn of_tcmu(config: &str, what: &str, plan: &mut Plan) -> Result<Unit, String> {
     let mut words = config.split(';');
     let image = words.next().unwrap_or_default();
@@ -37,7 +37,7 @@ pub(super) fn of_tcmu(config: &str, what: &str, plan: &mut Plan) -> Result<Unit,
     Ok(unit)
 }
 
-/// A dump has no `bs-type`; tgtd's files have whole paths, and its images do not.
+/// Identifies Ceph images in a dump, which has no `bs-type`. tgtd's files have absolute paths, whereas its images do not.
 pub(super) fn find_in_dump(dump: &Input, name: &str, target: &mut Target, plan: &mut Plan) {
     let folder = dump.path.parent().unwrap_or(Path::new(""));
     let stores =
@@ -54,7 +54,7 @@ pub(super) fn find_in_dump(dump: &Input, name: &str, target: &mut Target, plan: 
     }
 }
 
-/// Takes options away for which the daemon would refuse the unit, and says what the image needs.
+/// Removes options that would make the daemon reject the LUN, and reports what the image requires.
 pub(super) fn check(what: &str, unit: &mut Unit, plan: &mut Plan) {
     plan.ask_of_admin("install librbd1, and keep Ceph's configuration and keyring where they are");
     let Some(options) = unit.options.remove("bsopts") else {

@@ -1,4 +1,5 @@
-//! LIO's saveconfig.json, as rtslib writes it: storage objects as units, and the portal groups of a target as one target.
+//! Converts LIO's saveconfig.json, as written by rtslib. Storage objects become LUNs, and a target's portal groups are merged
+//! into one target.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,9 +16,9 @@ use crate::plan::Plan;
 
 type Map = BTreeMap<String, Value>;
 
-/// The product of all units of tcmu-runner.
+/// The product ID of all tcmu-runner LUNs.
 const TCMU: &str = "TCMU device";
-/// Keys of iSCSI with LIO's defaults: where nobody has chosen another value, the target chooses.
+/// The iSCSI keys with LIO's defaults. A key that still has its default is left for Plinth's target to choose.
 const KEYS: [(&str, &str); 12] = [
     ("HeaderDigest", ""),
     ("DataDigest", ""),
@@ -32,7 +33,7 @@ const KEYS: [(&str, &str); 12] = [
     ("MaxOutstandingR2T", "1"),
     ("ErrorRecoveryLevel", "0"),
 ];
-/// Attributes and parameters that are looked at elsewhere.
+/// Attributes and parameters that are handled elsewhere, and so are not reported as ignored.
 const READ: [&str; 11] = [
     "block_size",
     "emulate_model_alias",
@@ -63,7 +64,7 @@ struct Object {
     name: String,
     plugin: String,
     dev: String,
-    /// Of a `user` object: its handler, and what that opens.
+    /// For a `user` object: its handler, and what the handler opens.
     config: String,
     wwn: String,
     size: Option<u64>,
@@ -96,7 +97,7 @@ pub(super) struct Group {
     pub luns: Vec<Lun>,
     pub node_acls: Vec<Acl>,
     pub portals: Vec<Map>,
-    /// The accounts are among them.
+    /// All other fields, including the CHAP accounts.
     #[serde(flatten)]
     pub rest: Map,
 }
@@ -127,7 +128,7 @@ pub(super) struct Mapped {
     pub write_protect: Value,
 }
 
-/// A value as text; rtslib has written numbers both ways.
+/// Returns a value as text, because rtslib has written numbers both as strings and as numbers.
 pub(super) fn text(map: &Map, name: &str) -> Option<String> {
     match map.get(name)? {
         Value::Null => None,
@@ -146,7 +147,7 @@ pub(super) fn flag(value: Option<&Value>) -> Option<bool> {
 }
 
 pub(super) fn convert(input: &Input, machine: &Machine, plan: &mut Plan) -> Result<Conf, String> {
-    // serde would quote a value of the wrong type, which may be a password.
+    // Hide serde's message, because it would quote a value of the wrong type, which may be a password.
     let saved: Saved = serde_json::from_str(&input.text).map_err(|e| match e.is_data() {
         true => format!("{}: line {}: this is not what rtslib writes there", input.name, e.line()),
         false => format!("{}: {e}", input.name),
@@ -187,7 +188,7 @@ pub(super) fn convert(input: &Input, machine: &Machine, plan: &mut Plan) -> Resu
     Ok(conf)
 }
 
-/// The names of all that is not read.
+/// The names of all settings that the import ignores.
 fn idle(saved: &Saved) -> impl Iterator<Item = &String> {
     let groups = || saved.targets.iter().flat_map(|fabric| &fabric.tpgs);
     let objects = saved.storage_objects.iter().flat_map(|object| [&object.attributes, &object.rest]);
@@ -204,7 +205,7 @@ fn idle(saved: &Saved) -> impl Iterator<Item = &String> {
     })
 }
 
-/// LIO lets several targets have one storage object.
+/// Allows shared backing stores, because LIO lets several targets export one storage object.
 fn share_devices(conf: &mut Conf) {
     let paths: Vec<String> =
         conf.targets.values().flat_map(|t| t.units.values()).map(|unit| unit.path.clone()).collect();
@@ -230,7 +231,7 @@ fn target(fabric: &Fabric, saved: &Saved, conf: &mut Conf, machine: &Machine, pl
             Err(refusal) => plan.lost(format!("{name}: {}", refusal.detail)),
         }
     }
-    // By their indexes in the group.
+    // Maps each LUN's index in the portal group to its new number.
     let mut numbers = BTreeMap::new();
     for lun in &group.luns {
         let what = format!("{name} LUN {}", lun.index);
@@ -240,7 +241,7 @@ fn target(fabric: &Fabric, saved: &Saved, conf: &mut Conf, machine: &Machine, pl
             look_at(&what, &unit.path, object.size.filter(|_| object.plugin == "fileio"), machine, plan);
             Ok(unit)
         });
-        // 0 is the controller's number, which a unit can only be seen under.
+        // Number 0 belongs to the controller. A LUN gets another number, and is only mapped to 0 for initiators.
         let is_free = |number: &u64| {
             !target.units.contains_key(number) && group.luns.iter().all(|lun| lun.index != *number)
         };
@@ -272,7 +273,7 @@ impl Object {
         flag(self.attributes.get(attribute)) == Some(true)
     }
 
-    /// The unit with its medium, and the name that LIO has for its kind.
+    /// Returns the LUN with its backing store, and LIO's product name for that kind of store.
     fn store(&self, what: &str, plan: &mut Plan) -> Result<(Unit, &'static str), String> {
         if let Some(config) = self.config.strip_prefix("rbd/").filter(|_| self.plugin == "user") {
             return Ok((ceph::of_tcmu(config, what, plan)?, TCMU));
@@ -287,7 +288,7 @@ impl Object {
                 "FILEIO"
             }
             "block" => {
-                // LIO has no cache before a block device.
+                // LIO does not cache in front of a block device.
                 set(options, "bsoflags", "direct");
                 "IBLOCK"
             }
@@ -306,14 +307,14 @@ impl Object {
 
     fn unit(&self, lun: &Lun, what: &str, plan: &mut Plan) -> Result<Unit, String> {
         let (mut unit, model) = self.store(what, plan)?;
-        // tgtadm's parameters are parted by commas.
+        // tgtadm's parameters are separated by commas.
         if self.wwn.contains(',') || model.contains(',') {
             return Err(format!("{} needs a wwn and a product name without a comma", self.path()));
         }
         let options = &mut unit.options;
-        // tcmu-runner answers INQUIRY in the kernel's place.
+        // For these LUNs, tcmu-runner answers INQUIRY instead of the kernel.
         let is_tcmu = model == TCMU;
-        // The kernel keeps 15 characters of the name.
+        // The kernel truncates the name to 15 characters.
         let alias = self.name.chars().take(15).collect::<String>();
         let model = if self.is("emulate_model_alias") && !is_tcmu { &alias } else { model };
         [
@@ -328,7 +329,7 @@ impl Object {
                 "{what} has no wwn, so LIO gave it another one at each start: it gets one that stays"
             ));
         } else {
-            // The company's number, and as many of the serial number's hexadecimal digits as fit.
+            // The NAA ID consists of the company ID and as many of the serial number's hex digits as fit.
             let digits: String = self.wwn.chars().filter(char::is_ascii_hexdigit).take(25).collect();
             set(options, "naa", format!("6001405{:0<25}", digits.to_ascii_lowercase()));
             set(options, "scsi_sn", &self.wwn);
@@ -336,7 +337,7 @@ impl Object {
         }
         options.extend(text(&self.attributes, "block_size").map(|bytes| ("block-size".into(), bytes)));
         let group = self.alua_tpgs.iter().find(|group| text(group, "name") == lun.alua_tg_pt_gp_name);
-        // 0 and 1 are the states in which a port takes commands.
+        // Only ALUA states 0 and 1 accept commands.
         let is_passive = group
             .and_then(|group| text(group, "alua_access_state"))
             .is_some_and(|state| state != "0" && state != "1");

@@ -1,4 +1,4 @@
-//! Who reaches a target of LIO where, with which password, and what each one sees.
+//! Converts a LIO target's access control: its portals, its CHAP accounts, and the LUNs that each initiator sees.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -12,15 +12,15 @@ use super::text::{Conf, Target, Users, set};
 use crate::plan::Plan;
 
 type Map = BTreeMap<String, Value>;
-/// A user with its password.
+/// A user name and password.
 type Account = (String, String);
 
-/// The daemon listens there at all addresses.
+/// The daemon listens on this port on all addresses by default.
 const PORT: u16 = 3260;
-/// An account that there is not: who is tied to it cannot log in.
+/// A nonexistent account. An initiator that is bound to it cannot log in.
 const NO_USER: &str = "-";
 
-/// What initiators prove, and what the target does.
+/// The CHAP accounts with which initiators (incoming) and the target (outgoing) authenticate.
 #[derive(Clone, Default, PartialEq, Eq)]
 struct Chap {
     incoming: Option<Account>,
@@ -35,7 +35,7 @@ impl Chap {
         Chap { incoming: account(""), outgoing: account("mutual_") }
     }
 
-    /// Makes its accounts.
+    /// Adds the accounts to `conf`, and returns their user names.
     fn users(&self, conf: &mut Conf) -> Result<Users, String> {
         let Some(incoming) = &self.incoming else { return Ok(Users::default()) };
         for (user, password) in [incoming].into_iter().chain(&self.outgoing) {
@@ -69,7 +69,7 @@ pub(super) fn discovery(module: &Map, conf: &mut Conf) -> Result<(), String> {
     Ok(())
 }
 
-/// Has the daemon listen at those of a target's `portals` where it does not by itself.
+/// Makes the daemon listen on each of a target's `portals` that its default listener does not cover.
 pub(super) fn listen(conf: &mut Conf, portals: &[String]) {
     let addresses = portals.iter().filter_map(|portal| portal.split('/').next()?.parse::<SocketAddr>().ok());
     for new in addresses.filter(|address| address.port() != PORT) {
@@ -90,7 +90,7 @@ impl Group {
         flag(self.attributes.get(attribute)).unwrap_or(usually)
     }
 
-    /// All that decides who sees what.
+    /// All settings that decide which initiator sees which LUN, for comparing portal groups.
     fn offer(&self) -> impl PartialEq + '_ {
         let object =
             |index: u64| self.luns.iter().find(|lun| lun.index == index).map(|lun| &lun.storage_object);
@@ -123,7 +123,7 @@ impl Group {
             if ["iser", "offload"].iter().any(|way| flag(portal.get(*way)) == Some(true)) {
                 plan.lost(format!("{name}: iSER and offload at {host}; the portal is there for TCP"));
             }
-            // The kernel's socket for all IPv6 addresses takes IPv4, too.
+            // In the kernel, a socket on the IPv6 wildcard address also accepts IPv4.
             let also = (ip.is_ipv6() && ip.is_unspecified()).then_some(Ipv4Addr::UNSPECIFIED.into());
             let tag = self.tag.filter(|tag| *tag != 1).map_or(String::new(), |tag| format!("/{tag}"));
             for word in [ip].into_iter().chain(also).map(|ip| format!("{}{tag}", SocketAddr::new(ip, port))) {
@@ -137,7 +137,8 @@ impl Group {
     }
 }
 
-/// Gives `target` the portals of its first group that is reached, and of those that offer the same; that group.
+/// Gives `target` the portals of its first reachable group, and of all groups with the same access settings. Returns that first
+/// group.
 pub(super) fn portals<'a>(
     name: &str,
     groups: &'a [Group],
@@ -170,7 +171,8 @@ pub(super) fn portals<'a>(
     Some(first)
 }
 
-/// Gives `target` the rules, accounts and mappings of `group`. `numbers`: its units by their indexes there.
+/// Gives `target` the access rules, accounts and LUN mappings of `group`. `numbers` maps the group's LUN indexes to the new
+/// numbers.
 pub(super) fn initiators(
     name: &str,
     group: &Group,
@@ -217,7 +219,7 @@ pub(super) fn initiators(
                 ));
             }
         }
-        // An initiator that is let in later is not to see what LIO would not show it.
+        // An initiator that is admitted later must not see LUNs that LIO would hide from it.
         let others = is_open.then(|| how(*index, group.is("demo_mode_write_protect", true)));
         all.retain(|(_, own)| own != others.as_ref().unwrap_or(&hidden));
         all.extend(others.map(|how| (OTHERS, how)));
@@ -231,7 +233,7 @@ pub(super) fn initiators(
 fn accounts(name: &str, group: &Group, acls: &[&Acl], target: &mut Target, conf: &mut Conf, plan: &mut Plan) {
     let methods = text(&group.parameters, "AuthMethod").unwrap_or("CHAP,None".into());
     let is_required = group.is("authentication", true) || !methods.contains("None");
-    // None: it cannot log in.
+    // Returns `None` if the initiator cannot log in.
     let mut users = |who: &str, map: &Map, is_required: bool| {
         let chap = Chap::of(map, "chap_");
         match chap.users(conf) {

@@ -1,5 +1,5 @@
-//! Targets of LIO and tgt as targets.conf. LIO's are a file of their own, which targets.conf includes; tgt's stay where they are, with
-//! what tgt derived written out.
+//! Converts LIO and tgt targets to targets.conf. LIO's targets go in a separate file that targets.conf includes. tgt's targets
+//! stay in targets.conf, with the values that tgt derived made explicit.
 
 mod ceph;
 mod lio;
@@ -20,12 +20,12 @@ use crate::input::{self, Input, Kind};
 use crate::plan::Plan;
 
 pub const TARGETS_CONF: &str = "/etc/tgt/targets.conf";
-/// What a stock `tgt-admin --dump` has for each password.
+/// The placeholder that a stock `tgt-admin --dump` prints for every password.
 pub const NO_PASSWORD: &str = "PLEASE_CORRECT_THE_PASSWORD";
-/// Beside targets.conf.
+/// The file for LIO's targets, in the same directory as targets.conf.
 const LIO_FILE: &str = "imported-lio.conf";
 
-/// The machine's files, with some in the place of its own.
+/// The host's files, with some replaced by in-memory versions.
 struct Overlay {
     system: SystemFiles,
     files: BTreeMap<PathBuf, String>,
@@ -104,7 +104,7 @@ fn make(inputs: &[Input], machine: &Machine, plan: &mut Plan) -> Result<(), Stri
     Ok(())
 }
 
-/// The daemon will read what was meant.
+/// Verifies that the daemon parses the new files as intended.
 fn check<'a>(read: &Loaded, meant: impl Iterator<Item = &'a Conf>) -> Result<(), String> {
     let found = Conf::of(&read.conf);
     for conf in meant {
@@ -141,7 +141,7 @@ fn check<'a>(read: &Loaded, meant: impl Iterator<Item = &'a Conf>) -> Result<(),
     Ok(())
 }
 
-/// Says what is wrong with the file or device behind a unit.
+/// Reports problems with a LUN's backing file or device.
 fn look_at(what: &str, path: &str, bytes: Option<u64>, machine: &Machine, plan: &mut Plan) {
     if !machine.is_real || !path.starts_with('/') {
         return;

@@ -1,13 +1,13 @@
-//! A targets.conf as what it says, and as text.
+//! A model of targets.conf, and its conversion to text.
 
 use std::collections::BTreeMap;
 
 use target_control::config::{ALLOW_IN_USE, Login, StoreConf, TargetConf, TargetsConf, Value};
 use target_ctl::texts::quoted;
 
-/// Options that stand once.
+/// Options that can occur only once.
 pub type Options = BTreeMap<String, String>;
-/// Options that may stand several times, in their order.
+/// Options that can be repeated, in order.
 pub type Lines = Vec<(&'static str, String)>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct Users {
 pub struct Target {
     pub options: Options,
     pub users: Users,
-    /// Without these and `names`, nobody gets in.
+    /// If both this and `names` are empty, no initiator is admitted.
     pub addresses: Vec<String>,
     pub names: Vec<String>,
     pub units: BTreeMap<u64, Unit>,
@@ -52,7 +52,7 @@ fn texts(values: &[Value]) -> Vec<String> {
     values.iter().map(|value| value.text.clone()).collect()
 }
 
-/// All that have a password, in the order in which tgt makes their accounts.
+/// All users with a password, in the order in which tgt creates their accounts.
 pub fn logins(conf: &TargetsConf) -> impl Iterator<Item = &Login> {
     let of_targets = conf.targets.values().flat_map(|target| target.incoming.iter().chain(&target.outgoing));
     conf.accounts.iter().chain(&conf.incoming_discovery).chain(&conf.outgoing_discovery).chain(of_targets)
@@ -100,7 +100,8 @@ impl Conf {
         out
     }
 
-    /// Passwords stand with their users where they can: a stock tgt-admin, which knows no `account`, would otherwise ask for none.
+    /// Writes each password next to its user if possible. A stock tgt-admin does not know `account`, and would otherwise require
+    /// no password.
     fn users(&self, out: &mut String, depth: usize, users: &Users, [incoming, outgoing]: [&str; 2]) {
         let ways = users
             .incoming
@@ -144,7 +145,7 @@ impl Target {
         }
     }
 
-    /// Who gets in, and to what, in words.
+    /// Describes the number of LUNs and which initiators are admitted.
     pub fn summary(&self) -> String {
         let rules = [self.addresses.join(", "), self.names.join(", ")];
         let rules: Vec<&str> = rules.iter().map(String::as_str).filter(|rules| !rules.is_empty()).collect();
@@ -175,7 +176,7 @@ impl Unit {
         options.extend(store.allow_in_use.then(|| (ALLOW_IN_USE.into(), "yes".into())));
         options.extend(store.create.map(|bytes| ("create".into(), bytes.to_string())));
         let mut lines: Lines = store.mode_pages.iter().map(|page| ("mode_page", page.text.clone())).collect();
-        // `params` are set last, and so count before the directives of their names.
+        // `params` are applied last, so they override directives of the same name.
         for word in store.raw.iter().flat_map(|value| value.text.split(',')).filter(|word| !word.is_empty()) {
             match word
                 .split_once('=')
@@ -200,7 +201,7 @@ impl Unit {
 
 fn value(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-:,@+".contains(c);
-    // No value may begin a line of its own.
+    // Escape control characters, so that a value cannot start a new line.
     if !text.is_empty() && text.chars().all(is_plain) {
         text.into()
     } else {

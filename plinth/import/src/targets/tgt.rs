@@ -1,4 +1,5 @@
-//! tgt's targets. What a daemon shows is what initiators see; targets.conf has the passwords and what is not shown; a dump has least.
+//! Converts tgt's targets. A running daemon's state shows what initiators actually see. targets.conf adds the passwords and the
+//! settings that the daemon does not show. A dump has the least information.
 
 use std::path::Path;
 
@@ -14,11 +15,11 @@ use crate::Machine;
 use crate::input::{Input, Kind, one};
 use crate::plan::Plan;
 
-/// Characters of an id or a serial number that tgt keeps.
+/// The number of characters of an ID or serial number that tgt keeps.
 const IDENTITY_MAX: usize = 36;
 const TID: &str = "controller_tid";
 
-/// All that targets.conf is to say; none where it can stay.
+/// Returns the new content of targets.conf, or `None` if it needs no change.
 pub(super) fn convert(
     inputs: &[Input],
     main: &Path,
@@ -95,7 +96,7 @@ fn refused(read: &TargetsConf, plan: &mut Plan) {
     read.refused.iter().for_each(|(name, why)| plan.lost(format!("target {name}: {why}")));
 }
 
-/// With the ids that tgt-admin gives them in an empty daemon. A dump has units in the order of their numbers.
+/// Returns the targets with the IDs that tgt-admin would assign in an empty daemon. A dump lists LUNs in numerical order.
 fn numbered(read: &TargetsConf, is_dump: bool) -> Vec<(String, Target)> {
     let names: std::collections::BTreeSet<&String> = read.targets.keys().chain(read.refused.keys()).collect();
     let (mut all, mut tid) = (Vec::new(), 0_i32);
@@ -143,7 +144,7 @@ fn globals(conf: &mut Conf, read: &TargetsConf, plan: &mut Plan) {
     }
 }
 
-/// Takes users away whose password is not known. Whether that leaves none of those that there were.
+/// Removes the users whose password is unknown. Returns true if there were incoming users and none remain.
 fn without_password(what: &str, users: &mut Users, accounts: &super::text::Options, plan: &mut Plan) -> bool {
     let had_some = !users.incoming.is_empty();
     for user in users.all().filter(|user| !accounts.contains_key(*user)) {
@@ -156,7 +157,7 @@ fn without_password(what: &str, users: &mut Users, accounts: &super::text::Optio
     had_some && users.incoming.is_empty()
 }
 
-/// Makes targets what the daemon shows of them; gives their names.
+/// Updates the targets to match the daemon's state, and returns their names.
 fn from_daemon(input: &Input, conf: &mut Conf, plan: &mut Plan) -> Result<Vec<String>, String> {
     let portals =
         input.text.lines().filter_map(|line| Some(line.strip_prefix("Portal: ")?.trim().replace(',', "/")));
@@ -259,7 +260,7 @@ fn unit_as_shown(unit: &mut Unit, spec: &LunSpec) {
     }
 }
 
-/// Writes out what tgt derives, and says what differs.
+/// Makes the values that tgt derives explicit, and reports differences in behavior.
 fn conclude(name: &str, target: &mut Target, machine: &Machine, plan: &mut Plan) {
     let tid = target.options.get(TID).and_then(|tid| tid.parse::<u32>().ok());
     for (lun, unit) in &mut target.units {
@@ -290,16 +291,16 @@ fn identify(what: &str, unit: &mut Unit, tid: u32, lun: u64, plan: &mut Plan) {
     let given =
         |name: &str| unit.options.get(name).map(|text| text.chars().take(IDENTITY_MAX).collect::<String>());
     let id = given("scsi_id").unwrap_or_else(|| format!("IET     {tid:04x}{lun:04x}"));
-    // That of a direct store is its device's.
+    // A direct store takes its serial number from its device.
     let serial = given("scsi_sn").or_else(|| (!unit.is_direct).then(|| format!("beaf{tid}{lun}")));
     unit.options.extend(serial.map(|serial| ("scsi_sn".into(), serial)));
-    // Each character is a digit of the NAA id, 0 unless it is a hexadecimal one; the last 31 count.
+    // Each of the last 31 characters becomes one digit of the NAA ID. A character that is not a hex digit becomes 0.
     let digits: String = id
         .bytes()
         .map(|c| if c.is_ascii_hexdigit() { char::from(c).to_ascii_lowercase() } else { '0' })
         .collect();
     set(&mut unit.options, "naa", format!("6{:0>31}", &digits[digits.len().saturating_sub(31)..]));
-    // tgt's T10 id is scsi_id alone; here the vendor stands before it.
+    // tgt's T10 ID is just scsi_id, whereas Plinth prefixes it with the vendor.
     let vendor = format!("{:8}", unit.options.get("vendor_id").map_or("IET", String::as_str));
     let rest = id.strip_prefix(&vendor).filter(|rest| !rest.trim().is_empty());
     if rest.is_none() {
