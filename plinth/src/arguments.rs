@@ -1,9 +1,9 @@
-//! The command line of one command.
+//! Parses a command's arguments.
 
 use std::ffi::OsString;
 
-/// Reads `arguments` (the first is the name that was called); an error is the exit code, after its text was printed. The text calls the
-/// command what one types: `plinth attach`.
+/// Parses `arguments`, the first of which is the invoked name. On error or `--help`, prints the text and returns the exit code.
+/// The text names the command as the user types it, such as `plinth attach`.
 pub fn parse<T: clap::Parser>(arguments: &[OsString]) -> Result<T, i32> {
     let command = T::command();
     let typed = command.get_name().to_owned();
@@ -12,7 +12,7 @@ pub fn parse<T: clap::Parser>(arguments: &[OsString]) -> Result<T, i32> {
     parsed.map_err(|e| {
         let printed = e.print();
         match e.use_stderr() {
-            // Where not even the message can be printed, the exit code says enough.
+            // Ignore a failure to print the message; the exit code still reports the error.
             true => 2,
             false => {
                 let _ = tool::output::kept(printed);

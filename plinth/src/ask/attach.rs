@@ -56,14 +56,14 @@ struct Detach {
     common: Common,
 }
 
-/// A path that is written from here as the daemon has to read it.
+/// Makes a relative path absolute, because the daemon has a different working directory.
 fn seen_from_anywhere(name: String) -> String {
     let relative = !name.starts_with('/') && Path::new(&name).exists();
     let absolute = relative.then(|| std::path::absolute(&name).ok()).flatten();
     absolute.and_then(|p| p.into_os_string().into_string().ok()).unwrap_or(name)
 }
 
-/// Runs `plinth attach`; gives its exit code.
+/// Runs `plinth attach` and returns its exit code.
 pub fn attach(arguments: &[OsString]) -> i32 {
     command("attach", arguments, |a: Attach| {
         let body = json!({
@@ -83,7 +83,7 @@ pub fn attach(arguments: &[OsString]) -> i32 {
     })
 }
 
-/// Runs `plinth detach`; gives its exit code.
+/// Runs `plinth detach` and returns its exit code.
 pub fn detach(arguments: &[OsString]) -> i32 {
     command("detach", arguments, |d: Detach| {
         let body = json!({ "name": seen_from_anywhere(d.name), "force": d.force });

@@ -32,7 +32,7 @@ struct Restore {
     common: Common,
 }
 
-/// Runs `plinth backup`; gives its exit code.
+/// Runs `plinth backup` and returns its exit code.
 pub fn backup(arguments: &[OsString]) -> i32 {
     command("backup", arguments, |Backup { job, common }| {
         let made = job.run(&common.root(), common.json)?;
@@ -60,7 +60,7 @@ pub fn backup(arguments: &[OsString]) -> i32 {
     })
 }
 
-/// Runs `plinth restore`; gives its exit code.
+/// Runs `plinth restore` and returns its exit code.
 pub fn restore(arguments: &[OsString]) -> i32 {
     command("restore", arguments, |Restore { job, common }| {
         let done = job.run(&common.root(), common.json)?;

@@ -1,4 +1,4 @@
-//! What commands that ask the node daemon have in common.
+//! Options and helpers shared by the commands that send requests to the node daemon.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -27,7 +27,7 @@ pub struct Common {
 }
 
 impl Common {
-    /// Asks for something, and waits no longer than `limit`.
+    /// Sends a request and waits at most `limit` for the reply.
     pub fn ask<T: DeserializeOwned>(
         &self,
         op: &str,
@@ -37,12 +37,12 @@ impl Common {
         tool::ask(&self.root(), op, body, limit)
     }
 
-    /// Asks for something that changes nothing: also for those who may only look on.
+    /// Sends a read-only request, which is also open to users with read-only access.
     pub fn view<T: DeserializeOwned>(&self, op: &str) -> Result<T, CallError> {
         tool::view(&self.root(), op)
     }
 
-    /// The cluster as the node sees it; none: it is in none.
+    /// The node's view of its cluster, or `None` if it is not in one.
     pub fn cluster(&self) -> Result<Option<Cluster>, CallError> {
         match self.view("cluster.status") {
             Err(CallError::Refused(failure)) if failure.kind == NOT_JOINED => Ok(None),
@@ -50,14 +50,14 @@ impl Common {
         }
     }
 
-    /// What stands for `/`.
+    /// The root directory that replaces `/`.
     pub fn root(&self) -> Root {
         self.root.clone().map_or_else(tool::root, Root::new)
     }
 }
 
-/// Reads `arguments`, runs `body` with them, prints what fails as `name` does; gives the exit code: that of `iscsiadm` where no
-/// daemon answers (20) or a device is in use (28), 2 for wrong arguments, 1 for everything else.
+/// Parses `arguments`, runs `body`, and prints any error prefixed with `name`. The exit code is 2 for a usage error, 20 if no
+/// daemon responds, 28 if a device is in use (both as in `iscsiadm`), and 1 for any other error.
 pub fn command<T: Parser>(name: &str, arguments: &[OsString], body: impl FnOnce(T) -> Result<()>) -> i32 {
     let parsed = match parse::<T>(arguments) {
         Ok(parsed) => parsed,
@@ -65,13 +65,13 @@ pub fn command<T: Parser>(name: &str, arguments: &[OsString], body: impl FnOnce(
     };
     let Err(e) = body(parsed) else { return 0 };
     let asked = e.downcast_ref::<CallError>();
-    // A CallError's text has its source in it.
+    // A `CallError`'s message already includes its source.
     let text = asked.map_or_else(|| format!("{e:#}"), ToString::to_string);
     eprintln!("plinth {name}: {text}");
     asked.map_or(1, Stop::code_of)
 }
 
-/// `value` as indented JSON on standard output.
+/// Prints `value` as indented JSON to standard output.
 pub fn print_json(value: &impl Serialize) -> Result<()> {
     println!("{}", serde_json::to_string_pretty(value)?);
     Ok(())

@@ -1,4 +1,4 @@
-//! `plinth devices`: the registry.
+//! `plinth devices`: lists the device registry.
 
 use std::ffi::OsString;
 
@@ -17,7 +17,7 @@ struct Arguments {
     common: Common,
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     command("devices", arguments, |a: Arguments| {
         let devices: Vec<DeviceView> = a.common.view("devices")?;
@@ -31,7 +31,8 @@ pub fn main(arguments: &[OsString]) -> i32 {
     })
 }
 
-/// A device, and below it its other names. One that is attached has those that are files: programs take them from here.
+/// The rows for a device and its aliases. For an attached device, they are the links in the file system, because scripts take
+/// their paths from here.
 fn rows_of(d: &DeviceView) -> Vec<[String; 4]> {
     let attached = d.attached.iter().map(|p| p.display().to_string());
     let users: Vec<String> = attached.chain(d.users.iter().cloned()).collect();

@@ -1,4 +1,4 @@
-//! `plinth explain`: what stands behind a device, and why its requests wait.
+//! `plinth explain`: shows what backs a device, and why its requests are waiting.
 
 use std::ffi::OsString;
 
@@ -22,7 +22,7 @@ struct Arguments {
     common: Common,
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     command("explain", arguments, |a: Arguments| {
         let status: Status = a.common.view("status")?;
@@ -82,7 +82,7 @@ fn explain(
     match disk {
         None if is_awaited => {}
         Some(disk) => lines.extend(explain_disk(disk, sessions)),
-        // It may have had it before.
+        // Not an iSCSI disk. It may be a logical volume, or a device that the node had before an eviction.
         None if !volumes.is_empty() => lines.extend(volumes),
         None if attachment.is_none() && status.evicted.is_some() => {
             lines.push(format!("{device}: this node has no such device now."));
@@ -93,12 +93,12 @@ fn explain(
         }
         None => {}
     }
-    // What else is known of it: a start that is still tried, a disk that could not be attached.
+    // Add other problems that mention the device, such as a start that is still being retried or a failed attach.
     lines.extend(status.degraded.iter().filter(|d| d.contains(name) && disk.is_none()).cloned());
     Ok(lines)
 }
 
-/// What is known of a logical volume, and of the pool that it is in.
+/// The status lines about a logical volume and the pool that contains it.
 fn volumes(status: &Status, name: &str) -> Vec<String> {
     let Some((group, volume)) = name.rsplit_once('/') else { return Vec::new() };
     let user = format!("used by logical volume {volume}");

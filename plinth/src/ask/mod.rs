@@ -1,5 +1,5 @@
-//! Commands that ask the node daemon: `plinth status`, `devices`, `attach`, `detach`, `multipath`,
-//! `explain`, `provide`, `remote`, `restart`.
+//! Commands that send requests to the node daemon: `plinth status`, `devices`, `attach`, `detach`, `multipath`, `explain`,
+//! `provide`, `remote` and `restart`.
 
 mod attach;
 mod backup;

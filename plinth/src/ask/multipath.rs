@@ -1,4 +1,4 @@
-//! `plinth multipath`: disks with their paths, in the spirit of `multipath -ll`.
+//! `plinth multipath`: lists disks and their paths, similar to `multipath -ll`.
 
 use std::ffi::OsString;
 
@@ -18,7 +18,7 @@ struct Arguments {
     common: Common,
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     command("multipath", arguments, |a: Arguments| {
         let mut disks: Vec<DiskView> = a.common.view("iscsi.disks")?;

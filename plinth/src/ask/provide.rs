@@ -1,5 +1,5 @@
-//! `plinth provide`: what a mount waits for while the machine starts. The daemon is ready long before its devices are: they come
-//! with sessions, peers and quorum.
+//! `plinth provide`: waits for a device during boot, before it is mounted. The daemon is ready long before its devices, which
+//! depend on sessions, peers and quorum.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -37,7 +37,7 @@ struct Arguments {
     common: Common,
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     command("provide", arguments, |a: Arguments| {
         let (began, mut told) = (Instant::now(), String::new());
@@ -65,7 +65,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
 }
 
 impl Arguments {
-    /// Why it cannot be mounted yet.
+    /// The reason why the device cannot be mounted yet, or `None` if it is ready.
     fn lack(&self) -> Result<Option<String>> {
         let mut found = self.device()?;
         if !self.attach && crate::node::cluster::is_configured(&self.common.root()) {
@@ -102,7 +102,7 @@ impl Arguments {
         Ok(all.into_iter().find(|device| is_it(&device.name) || device.aliases.iter().any(is_it)))
     }
 
-    /// What lvchange says, in a line.
+    /// Runs lvchange to activate the volume, and returns its output as one line.
     fn activate(&self) -> Result<String> {
         let (volume, root) = (volume_of(&self.name).unwrap_or_default(), self.common.root());
         let lvchange = Program {
@@ -117,7 +117,7 @@ impl Arguments {
     }
 }
 
-/// `VG/LV`, of `/dev/VG/LV` or `/dev/mapper/VG-LV`.
+/// Converts `/dev/VG/LV` or `/dev/mapper/VG-LV` to `VG/LV`.
 fn volume_of(name: &str) -> Option<String> {
     let (folder, last) = name.strip_prefix("/dev/")?.split_once('/')?;
     if last.contains('/') {
@@ -126,7 +126,7 @@ fn volume_of(name: &str) -> Option<String> {
     if folder != "mapper" {
         return Some(format!("{folder}/{last}"));
     }
-    // Two dashes are one of a name.
+    // A double dash is an escaped dash within a name.
     let pieces: Vec<String> = last.split("--").map(|piece| piece.replace('-', "/")).collect();
     Some(pieces.join("-")).filter(|volume| volume.matches('/').count() == 1)
 }

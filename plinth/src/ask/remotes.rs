@@ -1,4 +1,4 @@
-//! `plinth remote`.
+//! `plinth remote`: lists, adds and removes NBD exports and Ceph images.
 
 use std::ffi::OsString;
 
@@ -36,7 +36,7 @@ struct Named {
     common: Common,
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     command("remote", arguments, |a: Arguments| {
         let (op, Named { name, common }) = match a.command {

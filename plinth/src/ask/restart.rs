@@ -1,5 +1,5 @@
-//! `plinth restart`: a new daemon, unless somebody would notice more than a pause. A package's upgrade calls it, so it asks only
-//! what the daemon of the release before answers.
+//! `plinth restart`: restarts the daemon, unless that would cause more than a pause. Package upgrades call it, so it uses only
+//! requests that the previous release's daemon supports.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -22,10 +22,10 @@ use crate::node::ha_target::TARGET;
 use crate::node::status::Status;
 
 const UNIT: &str = "plinthd.service";
-/// Longer than systemd gives the unit to end and to start.
+/// The timeout for systemctl. It exceeds the unit's stop and start timeouts.
 const SYSTEMD: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_millis(200);
-/// As of `plinth status`.
+/// The same exit code as in `plinth status`.
 const DEGRADED: i32 = 3;
 
 /// Restarts plinthd by systemd, unless somebody would notice more than a pause: sessions, mounted disks, replicas and services stay.
@@ -45,14 +45,14 @@ struct Arguments {
 
 #[derive(Debug, Default, Serialize)]
 struct Report {
-    /// What would be lost, each with what to do about it.
+    /// What a restart would disrupt, each with a remedy.
     obstacles: Vec<String>,
     restarted: bool,
-    /// What is not as it should be afterwards.
+    /// The problems that remain after the restart.
     degraded: Vec<String>,
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     let mut report = Report::default();
     let code = command("restart", arguments, |a: Arguments| {
@@ -80,10 +80,10 @@ pub fn main(arguments: &[OsString]) -> i32 {
     if code == 0 && !report.degraded.is_empty() { DEGRADED } else { code }
 }
 
-/// The node before its restart.
+/// A snapshot of the node's state.
 struct Node {
     status: Status,
-    /// None: it is in none.
+    /// `None` if the node is not in a cluster.
     cluster: Option<Cluster>,
 }
 
@@ -98,7 +98,7 @@ impl Node {
             format!("the GFS2 at {} would end with it: unmount it first", m.options.path)
         };
         let mut all: Vec<String> = mounts.iter().map(ends).collect();
-        // The next daemon goes by the file, whether or not this one is in the cluster.
+        // The next daemon follows cluster.conf, whether or not the current one has joined the cluster.
         let is_member = crate::node::cluster::is_configured(&common.root());
         let fragile = attach::fragile(&common.root());
         all.extend(self.status.attachments.iter().filter_map(|a| {
@@ -113,7 +113,7 @@ impl Node {
         let Some(cluster) = &self.cluster else { return Ok(all) };
         all.extend(quorum_lost(cluster));
         all.extend(services_in_the_way(common, cluster)?);
-        // A GFS2 has too many to look through.
+        // Skip this check if a GFS2 is mounted, because it has too many locks to scan.
         if mounts.is_empty() {
             all.extend(self.lock_holders(common, cluster)?);
         }
@@ -153,7 +153,7 @@ impl Node {
             detach(true)?;
         }
         systemctl(&["restart", UNIT]).map(drop).map_err(|e| {
-            // A daemon that still runs is not to leave its services behind at some later end.
+            // Cancel the detach. If the old daemon is still running, it must not leave its services behind when it exits later.
             if has_services && detach(false).is_err() {
                 return e
                     .context("this node's services go on, and nobody watches them until plinthd runs again");
@@ -162,7 +162,7 @@ impl Node {
         })
     }
 
-    /// Until the node is as well as it was; what is not as it should be then.
+    /// Waits until the node is as healthy as before the restart, or until the timeout. Returns the remaining problems.
     fn await_return(&self, a: &Arguments) -> Result<Vec<String>> {
         let is_quorate = |node: &Node| node.cluster.as_ref().is_some_and(|cluster| cluster.quorum.quorate);
         let sessions = |node: &Node| node.status.sessions.iter().filter(|s| s.why.is_none()).count();
@@ -233,7 +233,7 @@ fn systemctl(arguments: &[&str]) -> Result<String> {
     Ok(ended.last(1000))
 }
 
-/// Whether the file of the program that process `pid` runs was replaced since. Only root can see that.
+/// Whether the executable of process `pid` has been replaced since it started. Only root can detect this.
 pub(super) fn is_outdated(pid: u32) -> bool {
     let program = std::fs::read_link(format!("/proc/{pid}/exe"));
     program.is_ok_and(|path| path.to_string_lossy().ends_with("/plinth (deleted)"))

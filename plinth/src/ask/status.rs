@@ -1,4 +1,4 @@
-//! `plinth status`: what the node does, and what is not as it should be.
+//! `plinth status`: shows the node's activity and problems.
 
 use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
@@ -23,10 +23,10 @@ struct Arguments {
     common: Common,
 }
 
-/// The exit code where something is degraded.
+/// The exit code if something is degraded.
 const DEGRADED: i32 = 3;
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     let mut degraded = false;
     let code = command("status", arguments, |a: Arguments| {
@@ -34,7 +34,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
             let status: Status = a.common.view("status")?;
             degraded = !status.degraded.is_empty();
             if a.watch && !a.common.json && std::io::stdout().is_terminal() {
-                // To the top left, and everything from there on away.
+                // Move the cursor to the top left and clear the screen.
                 print!("\x1b[H\x1b[J");
             }
             if a.common.json {
@@ -62,7 +62,7 @@ fn duration_text(seconds: u64) -> String {
     }
 }
 
-/// What became of the node's last life.
+/// Describes the eviction that ended the node's previous incarnation.
 pub(super) fn evicted_text(evicted: &Evicted) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |t| t.as_secs());
     let ago = duration_text(now.saturating_sub(evicted.unix));

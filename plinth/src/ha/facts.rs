@@ -1,4 +1,4 @@
-//! What a machine has, as far as an init depends on it. Looking changes nothing.
+//! Gathers the facts about a host that `plinth ha init` depends on. It changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
@@ -18,97 +18,97 @@ use super::files::{self, CLUSTER_CONF, DRBD_CONF, NEXT, TARGETS_CONF};
 use super::machine::run;
 use crate::node::status::{DeviceView, Status};
 
-/// Bytes at each end of a disk that have to be zeroes for it to count as empty.
+/// A disk counts as empty if this many bytes at each end are zero.
 pub const END_BYTES: u64 = 1 << 20;
-/// Bytes of a disk for each byte of its bitmap.
+/// The number of disk bytes that one byte of the bitmap covers.
 const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
-/// Of the metadata beside the bitmap, and what they are rounded by.
+/// The size of the metadata other than the bitmap, plus an allowance for rounding.
 const METADATA_BYTES: u64 = 48 << 10;
-/// What they take at least.
+/// The minimum size of the metadata other than the bitmap.
 const METADATA_BYTES_MIN: u64 = 36 << 10;
 
-/// What is asked.
+/// A request for facts.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct About {
     pub name: String,
     pub disk: Option<String>,
     pub quorum_disk: Option<String>,
-    /// The machine that it is to have a way to.
+    /// The peer to which the host must have a route.
     pub toward: Option<String>,
-    /// Of machines, to be looked up.
+    /// Host names to resolve.
     pub names: Vec<String>,
     pub addresses: Vec<IpAddr>,
 }
 
-/// The answer.
+/// The facts about one host.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Facts {
-    /// Its host name.
+    /// The host name.
     pub host: String,
-    /// The addresses of each name that it was asked about.
+    /// The resolved addresses of each requested name.
     pub resolved: BTreeMap<String, Vec<IpAddr>>,
-    /// Those of these names that stand for itself.
+    /// The requested names that resolve to this host.
     pub own_names: BTreeSet<String>,
-    /// Its address and that of the other machine.
+    /// The local and remote addresses of the route to the peer.
     pub ends: Option<(IpAddr, IpAddr)>,
-    /// Those of the service's addresses that it has.
+    /// The service addresses that the host already has.
     pub has_addresses: Vec<IpAddr>,
-    /// Those that are in none of its subnets.
+    /// The service addresses that are in none of the host's subnets.
     pub far_addresses: Vec<IpAddr>,
-    /// Texts by their paths.
+    /// The contents of the configuration files, by path.
     pub files: BTreeMap<String, String>,
-    /// Its own key, and those of the clusters that it serves, by their paths.
+    /// A node's own cluster key, or the fingerprints of the keys that a witness serves, by path.
     pub keys: BTreeMap<String, Vec<u8>>,
-    /// The engines that run; none: no daemon does.
+    /// The running engines, or `None` if no daemon is running.
     pub engines: Option<Vec<String>>,
     pub pid: u32,
-    /// The clusters whose witness it is.
+    /// The clusters for which the host is the witness.
     pub serves: Vec<String>,
     pub has_systemd: bool,
-    /// All that drbd.conf says.
+    /// The dump of the whole drbd.conf.
     pub resources: String,
-    /// The state of the resource's disk, where it is up.
+    /// The state of the resource's disk, if the resource is up.
     pub replica: Option<DiskState>,
-    /// The resource is up without a disk. Absent from the answers of earlier releases.
+    /// Whether the resource is up without a disk. Earlier releases omit this field from their replies.
     #[serde(default)]
     pub is_diskless: bool,
-    /// The size that its users have.
+    /// The usable size of the replica.
     pub replica_bytes: u64,
     pub disk: Disk,
-    /// The block device of a quorum disk that is one of the daemon's.
+    /// The block device of the quorum disk, if the daemon provides that disk.
     pub quorum_disk_at: Option<String>,
-    /// The quorum disk has something else than the label of an earlier init.
+    /// Whether the quorum disk contains anything other than the label from an earlier init.
     pub quorum_disk_is_used: bool,
 }
 
-/// A disk that is to be mirrored.
+/// The facts about a disk that is to be replicated.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Disk {
     pub bytes: u64,
     pub has_metadata: bool,
-    /// They say that it has all data of some moment.
+    /// Whether the metadata marks the disk as a consistent copy.
     pub is_whole: bool,
-    /// Not only zeroes at its begin or end.
+    /// Whether the start or end of the disk has non-zero data.
     pub has_data: bool,
-    /// The same at its begin.
+    /// Whether the start of the disk has non-zero data.
     pub begin_is_used: bool,
-    /// The same where metadata would come, or a file system or a partition reaches there.
+    /// Whether the future metadata area has non-zero data, or lies within a file system or partition.
     pub end_is_used: bool,
 }
 
 impl Disk {
-    /// What is left of it beside metadata, at most.
+    /// An upper bound on the capacity that remains after the metadata.
     pub fn room(&self) -> u64 {
         self.bytes.saturating_sub(self.bytes / BYTES_PER_BITMAP_BYTE + METADATA_BYTES_MIN)
     }
 }
 
-/// The name of this machine.
+/// This host's name.
 pub fn host() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Looks at this machine.
+/// Gathers the facts about this host.
 pub fn look(root: &Root, about: &About) -> Result<Facts, String> {
     let mut facts = Facts { host: host(), ..Facts::default() };
     for path in [CLUSTER_CONF, NEXT, DRBD_CONF, TARGETS_CONF, &files::resource_path(&about.name)] {
@@ -118,7 +118,7 @@ pub fn look(root: &Root, about: &About) -> Result<Facts, String> {
     }
     let served = std::fs::read_dir(root.join(KEYS)).into_iter().flatten().flatten();
     let served = served.map(|entry| format!("{KEYS}/{}", entry.file_name().to_string_lossy()));
-    // A witness is asked about no disk, and a node's other keys are nobody's business.
+    // A request without a disk is for a witness. A node reveals only its own key.
     let keys: Vec<String> =
         if about.disk.is_some() { vec![ha_engine::KEY.to_owned()] } else { served.collect() };
     for path in keys {
@@ -191,7 +191,7 @@ fn read(root: &Root, path: &str) -> Result<Option<Vec<u8>>, String> {
     }
 }
 
-/// Nothing is sent: the kernel only chooses a route.
+/// Returns the local and remote addresses for reaching `peer`. No packet is sent; the kernel only selects a route.
 fn ends(peer: &str) -> io::Result<(IpAddr, IpAddr)> {
     let far =
         (peer, 1).to_socket_addrs()?.next().ok_or_else(|| io::Error::other("the name has no address"))?;
@@ -213,13 +213,14 @@ fn is_zero(file: &File, mut at: u64, end: u64) -> io::Result<bool> {
     Ok(true)
 }
 
-/// How far the file system or the last partition goes on a disk of so many bytes that begins so. Their ends may well be zeroes.
+/// Returns the end offset of the file system or last partition, given a disk's first bytes and its size. Checking for zeroes is
+/// not enough, because their ends may be all zero.
 pub fn reach(begin: &[u8], bytes: u64) -> u64 {
     const SECTOR_BYTES: u64 = 512;
     if let Contents::Known(_, used) = contents::look(begin) {
         return used.unwrap_or(bytes);
     }
-    // A GPT has a copy at the end, and needs no reading.
+    // Parse only an MBR. A GPT has a backup at the end of the disk, which the check for zeroes detects.
     let table = begin.get(446..512).and_then(|table| table.strip_suffix(&[0x55, 0xaa])).unwrap_or_default();
     let end = |entry: &[u8; 16]| {
         let [state, _, _, _, kind, _, _, _, a, b, c, d, e, f, g, h] = *entry;
@@ -230,13 +231,13 @@ pub fn reach(begin: &[u8], bytes: u64) -> u64 {
     table.as_chunks().0.iter().filter_map(end).filter(|end| *end <= bytes).max().unwrap_or(0)
 }
 
-/// `up`: its state, where the replicator has it.
+/// Examines a disk. `up` is its state if the replicator has attached it.
 fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<Disk> {
     let kind = std::fs::metadata(path)?.file_type();
     if !kind.is_block_device() && !kind.is_file() {
         return Err(io::Error::other("neither a block device nor a file"));
     }
-    // The kernel refuses that for what is mounted, or is part of another device.
+    // The kernel refuses an exclusive open if the device is mounted or is part of another device.
     let alone = if kind.is_block_device() && up.is_none() {
         rustix::fs::OFlags::EXCL.bits().cast_signed()
     } else {

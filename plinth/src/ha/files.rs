@@ -1,4 +1,4 @@
-//! The texts that an init writes.
+//! Generates the files that `plinth ha init` writes.
 
 use std::fmt::Write;
 use std::net::{IpAddr, SocketAddr};
@@ -11,11 +11,11 @@ use super::Wishes;
 pub const CLUSTER_CONF: &str = ha_engine::CONFIGURATION;
 pub const DRBD_CONF: &str = "/etc/drbd.conf";
 pub const TARGETS_CONF: &str = "/etc/tgt/targets.conf";
-/// What a cluster.conf is called until the cluster has it.
+/// The path of a new cluster.conf until the cluster has adopted it.
 pub const NEXT: &str = "/etc/cluster/cluster.conf.next";
-/// The line of drbd.conf by which it has the resource's file.
+/// The line in drbd.conf that includes the resource's file.
 pub const INCLUDE: &str = "include \"drbd.d/*.res\";\n";
-/// With it the target's engine runs from the daemon's start on.
+/// An empty targets.conf, which makes the daemon start the target engine at startup.
 pub const NO_TARGETS: &str = "# Targets of this machine alone. Those of a cluster are in its cluster.conf.\n";
 /// The port of the resource with minor 0.
 pub const FIRST_PORT: u16 = 7789;
@@ -25,19 +25,20 @@ pub fn resource_path(name: &str) -> String {
     format!("/etc/drbd.d/{name}.res")
 }
 
-/// A witness tells of its clusters' keys only enough to compare them.
+/// Returns the key if `whole` is set, otherwise its hash. A witness reveals only enough of its clusters' keys to compare them.
 pub fn fingerprint_or_key(key: Vec<u8>, whole: bool) -> Vec<u8> {
     if whole { key } else { Sha256::digest(&key).to_vec() }
 }
 
-/// The target's name. An address is unique wherever initiators could see two targets, and the disk's identity follows from the name.
+/// The target's IQN. The default includes an address, which is unique wherever initiators could see two targets. This matters
+/// because the disk's identity derives from the IQN.
 pub fn iqn(wishes: &Wishes) -> String {
     let first =
         wishes.address.first().map(|address| address.ip.to_string().replace(':', "-")).unwrap_or_default();
     wishes.iqn.clone().unwrap_or_else(|| format!("iqn.2026-01.dev.plinth:{}.{first}", wishes.name))
 }
 
-/// The resource, for both machines by their addresses: host names do not matter.
+/// Generates the DRBD resource. It identifies both hosts by address, so host names do not matter.
 pub fn resource(name: &str, minor: u16, hosts: [(IpAddr, &str); 2]) -> String {
     let mut text = format!(
         "resource {name} {{\n    device minor {minor};\n    meta-disk internal;\n    \
@@ -51,7 +52,7 @@ pub fn resource(name: &str, minor: u16, hosts: [(IpAddr, &str); 2]) -> String {
     text + "}\n"
 }
 
-/// A cluster without services.
+/// Generates a cluster.conf without services.
 pub fn cluster(wishes: &Wishes, nodes: [&str; 2]) -> String {
     let (vote, device, unfence) = match (&wishes.witness, &wishes.quorum_disk) {
         (Some(host), _) => (
@@ -84,7 +85,7 @@ pub fn cluster(wishes: &Wishes, nodes: [&str; 2]) -> String {
     format!("{text}  </clusternodes>\n  <fencedevices>{device}</fencedevices>\n</cluster>\n")
 }
 
-/// The next version of a cluster.conf, which has the service. `others`: the cluster's nodes that do not have the disk.
+/// Returns the next version of a cluster.conf, with the service added. `others` are the cluster nodes that do not have the disk.
 pub fn with_service(text: &str, wishes: &Wishes, minor: u16, others: &[&str]) -> Result<String, String> {
     let (name, iqn) = (wishes.name.as_str(), iqn(wishes));
     let element = |tag: &str, attributes: &[(&str, &str)]| {
@@ -100,7 +101,7 @@ pub fn with_service(text: &str, wishes: &Wishes, minor: u16, others: &[&str]) ->
         );
         own.around(element("params", parameters)).around(monitor(interval, ""))
     };
-    // A disk that is being filled is not promoted, also where the peer could stand in for it.
+    // These scores prevent promoting a disk that is still being synced, even if the peer could serve its reads.
     let replica =
         [("drbd_resource", name), ("attach_devices", "false"), ("adjust_master_score", "0 0 1000 10000")];
     let replica = primitive("disk", "drbd", &replica, "1s").around(monitor("2s", "Promoted"));
@@ -124,7 +125,8 @@ pub fn with_service(text: &str, wishes: &Wishes, minor: u16, others: &[&str]) ->
     let mut draft = Draft::open(text).map_err(|problem| problem.to_string())?;
     let rm = draft.rm_mut();
     if rm.children().next().is_none() && rm.get("no-quorum-policy").is_none() {
-        // Without quorum the replica answers nobody, and the addresses go by themselves. One that was stopped could not go on alone.
+        // Freezing is safe: without quorum, the replica completes no I/O and the address leases expire. A replica that had been
+        // stopped could not continue alone.
         rm.set("no-quorum-policy", "freeze");
     }
     rm.push(element("clone", &[("id", &disk), ("promotable", "1"), ("clone-max", "2")]).around(replica));

@@ -1,4 +1,4 @@
-//! A step on a machine: on this one, or on another one by `ssh HOST plinth ha step`, which reads it as JSON.
+//! Runs a step on a host: either locally, or through `ssh HOST plinth ha step`, which reads the step as JSON.
 
 use std::io::Read;
 use std::path::PathBuf;
@@ -14,40 +14,40 @@ use tool::{Stop, Terminal};
 
 use super::facts::{self, About, Facts};
 
-/// Of [`Asked`] and its answer.
+/// The protocol version of [`Asked`] and its reply.
 const VERSION: u32 = 2;
-/// How long a step may take: a password may have to be typed.
+/// The timeout for a step. It allows time for typing a password.
 const LIMIT: Duration = Duration::from_secs(300);
-/// How long the cluster may take for something.
+/// How long to wait for the cluster to reach a state.
 const PATIENCE: Duration = Duration::from_secs(120);
 const LOOK: Duration = Duration::from_millis(100);
-/// Bytes of a question or an answer.
+/// The maximum size of a request or reply.
 const BYTES_MAX: u64 = 16 << 20;
-/// Commands that are not ours.
+/// The external programs that a step may run. Any other command is a Plinth subcommand.
 const OTHERS: [&str; 4] = ["systemctl", "kill", "dd", "rm"];
 
-/// What a machine is to do.
+/// An action to perform on a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
-    /// A text, for root alone where it may get passwords.
+    /// Writes a text file. `mode` restricts it to root if it may contain passwords.
     Write { path: String, text: String, mode: u32 },
-    /// The cluster's key.
+    /// Installs the cluster key.
     Key { path: String, key: Vec<u8> },
-    /// A command, with what is typed for it.
+    /// Runs a command with the given standard input.
     Run { words: Vec<String>, input: String },
-    /// Until the daemon has these engines.
+    /// Waits until the daemon runs these engines.
     Engines(Vec<String>),
-    /// Until that service runs.
+    /// Waits until the named service runs.
     Runs(String),
 }
 
 impl Order {
-    /// A command, by its words with blanks between them.
+    /// Builds a command from a line of words separated by spaces.
     pub fn run(line: &str) -> Order {
         Order::Run { words: line.split(' ').map(str::to_owned).collect(), input: String::new() }
     }
 
-    /// As it would be typed, with passwords masked; none: it only waits.
+    /// The equivalent shell command, with passwords masked. `None` for a step that only waits.
     pub fn text(&self) -> Option<String> {
         match self {
             Order::Write { path, text, .. } => {
@@ -77,7 +77,7 @@ struct Asked {
 
 type Answer = Result<Option<Facts>, String>;
 
-/// Where a step is taken.
+/// The host on which a step runs.
 pub enum Machine<'a> {
     Here(&'a Root),
     There { ssh: &'a str, host: &'a str },
@@ -108,14 +108,14 @@ impl Machine<'_> {
         command.args(words).args([host, "plinth", "ha", "step"]);
         let advice = format!("`{ssh} {host} plinth --version` has to work, as root and with this version");
         let said = output(command, &input, true).map_err(|why| format!("{why}; {advice}"))?;
-        // A shell's start may print something before.
+        // The remote shell's startup files may print other lines first.
         let last = said.lines().last().unwrap_or_default();
         serde_json::from_str::<Answer>(last)
             .map_err(|e| format!("its answer makes no sense ({e}); {advice}"))?
     }
 }
 
-/// `plinth ha step`
+/// Runs `plinth ha step`: reads one request, performs it, and prints the reply.
 pub fn serve(t: &mut Terminal<'_>) -> Result<(), Stop> {
     let asked: Asked = serde_json::from_reader(Read::take(&mut *t.input, BYTES_MAX))?;
     if asked.version != VERSION {
@@ -149,12 +149,12 @@ fn write(root: &Root, path: &str, bytes: &[u8], mode: u32) -> Result<(), String>
     made.and_then(|()| state::write_durably(&file, bytes, mode)).map_err(|e| format!("{path}: {e}"))
 }
 
-/// A word of a command: files of the configuration are below the root.
+/// Resolves an argument that names a configuration file relative to the root.
 fn below(root: &Root, word: &str) -> PathBuf {
     if word.starts_with("/etc/") { root.join(word) } else { word.into() }
 }
 
-/// Runs a command; gives what it prints.
+/// Runs a command and returns its output.
 pub fn run(root: &Root, words: &[&str], input: &str) -> Result<String, String> {
     let mut command = match words.first() {
         Some(first) if OTHERS.contains(first) => Command::new(first),
@@ -168,7 +168,7 @@ pub fn run(root: &Root, words: &[&str], input: &str) -> Result<String, String> {
     output(command, input, false).map_err(|why| format!("{}: {why}", words.join(" ")))
 }
 
-/// `asks`: it may ask a person at the terminal, and so stays in this process's group.
+/// Runs `command` and returns its output. If `asks` is set, it may prompt on the terminal, and so stays in this process group.
 fn output(mut command: Command, input: &str, asks: bool) -> Result<String, String> {
     let files = || Ok::<_, std::io::Error>([scratch(input)?, scratch("")?, scratch("")?]);
     let [input, out, err] = files().map_err(|e| e.to_string())?;
@@ -194,7 +194,7 @@ fn output(mut command: Command, input: &str, asks: bool) -> Result<String, Strin
     }
 }
 
-/// `check` says what is not so yet, and whether that may still come.
+/// Polls `check` until it succeeds. Its error gives the reason, and whether further waiting could help.
 fn until(check: impl Fn() -> Result<(), (String, bool)>) -> Result<(), String> {
     let end = Instant::now() + PATIENCE;
     loop {
@@ -215,7 +215,7 @@ fn engines(root: &Root, wanted: &[String]) -> Result<(), (String, bool)> {
     Err((format!("the {} does not run: {why}; --engines of plinthd has to have it", missing.engine), true))
 }
 
-/// A target that runs puts logins off for as long as the reservations of its units are not known.
+/// Checks that the target accepts logins. A running target defers them until the reservations of its LUNs are known.
 fn takes_logins(root: &Root) -> Result<(), (String, bool)> {
     let units: target_cluster::Report =
         tool::ask(root, crate::unit::LIST, &serde_json::json!({}), tool::SLOW)

@@ -1,4 +1,4 @@
-//! `plinth ha init`: a target that survives its node, on two machines.
+//! `plinth ha init`: sets up a target on two hosts, so that it survives the failure of either.
 //!
 //! ```text
 //!   look at each machine ─▶ plan: what is missing, or why not ─▶ steps: files and plain commands, here and by ssh
@@ -113,7 +113,7 @@ impl FromStr for Address {
     }
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn main(args: &[OsString]) -> i32 {
     Terminal::run("plinth ha", args, |args, t| match arguments::<Arguments>(args, t) {
         Ok(Arguments { command: Command::Init(wishes) }) => {

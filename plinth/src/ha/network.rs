@@ -1,17 +1,17 @@
-//! Whether the machines can find each other, and can have the service's addresses.
+//! Checks that the hosts can resolve each other, and can hold the service's addresses.
 
 use std::net::IpAddr;
 
 use super::Wishes;
 use super::facts::Facts;
 
-/// What this machine is called in a new cluster: its host name where both nodes find it by that, otherwise its address.
+/// This host's node name in a new cluster: its host name if both nodes resolve that to this host, otherwise its address.
 pub fn own_name(here: &Facts, peer: &Facts, address: IpAddr) -> String {
     let is_found = peer.resolved.get(&here.host).is_some_and(|all| all.contains(&address));
     if is_found && here.own_names.contains(&here.host) { here.host.clone() } else { address.to_string() }
 }
 
-/// Whether the names of the command line mean the same three machines on both nodes, which come with what they are called.
+/// Checks that the names on the command line refer to the same three hosts on both nodes. `nodes` has each node's name and facts.
 pub fn check_names(wishes: &Wishes, nodes: [(&str, &Facts); 2]) -> Result<(), String> {
     let (peer, [(_, here), (_, there)]) = (&wishes.peer, nodes);
     if here.own_names.contains(peer) {
@@ -36,7 +36,7 @@ pub fn check_names(wishes: &Wishes, nodes: [(&str, &Facts); 2]) -> Result<(), St
     }
 }
 
-/// Whether a new service could have its addresses. `witness` needs no way to them.
+/// Checks that a new service can use its addresses. `witness` need not be in their subnet.
 pub fn check_addresses(nodes: [(&str, &Facts); 2], witness: Option<(&str, &Facts)>) -> Result<(), String> {
     for (name, facts) in nodes.into_iter().chain(witness) {
         if let Some(ip) = facts.has_addresses.first() {
