@@ -1,7 +1,9 @@
-//! From what the machines have to the steps that are missing. All that could refuse an init is decided here, before the first one.
+//! Derives the missing steps from the facts about the hosts. Every check that could reject an init runs here, before the first
+//! step.
 //!
-//! A disk is the resource's once it has metadata and the machine has the resource's file. The file is written after the disk was
-//! wiped, and before it gets metadata: an init that was cut off anywhere never takes others' data for its own.
+//! A disk belongs to the resource once it has metadata and the host has the resource's file. The file is written after the disk
+//! is wiped and before the metadata is created. An init that was interrupted at any point therefore never mistakes foreign data
+//! for its own.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,9 +18,9 @@ use super::files::{self, CLUSTER_CONF, DRBD_CONF, FIRST_PORT, INCLUDE, NEXT, NO_
 use super::machine::Order;
 use super::{Wishes, network};
 
-/// Of a cluster's key.
+/// The length of a cluster key.
 pub const KEY_BYTES: usize = 32;
-/// Minors that are tried.
+/// The number of DRBD minors to search for a free one.
 const MINORS: u16 = 1000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,15 +40,15 @@ pub struct Step {
 pub struct Plan {
     pub steps: Vec<Step>,
     pub iqn: String,
-    /// What is said at the end.
+    /// Messages to print at the end.
     pub remarks: Vec<String>,
-    /// The target has access rules or accounts.
+    /// Whether the target has access rules or accounts.
     is_guarded: bool,
-    /// By [`Place`].
+    /// The host names, indexed by [`Place`].
     names: [String; 3],
 }
 
-/// Whether the words of the command line can stand in files and commands as they are.
+/// Validates the options, so that they can be inserted into files and commands without escaping.
 pub fn check(wishes: &Wishes) -> Result<(), String> {
     let is = |text: &str, more: &str| {
         !text.is_empty()
@@ -94,7 +96,7 @@ pub fn check(wishes: &Wishes) -> Result<(), String> {
         .map_err(|refusal| format!("--iqn: {}", refusal.detail))
 }
 
-/// What is still to do; `new_key` is for a cluster that has none.
+/// Plans the remaining steps. `new_key` is used if the cluster has no key yet.
 pub fn plan(
     wishes: &Wishes,
     here: &Facts,
@@ -145,7 +147,7 @@ fn read(text: &str) -> Result<ClusterConf, String> {
     })
 }
 
-/// Whether a machine's disk is the resource's.
+/// Whether a host's disk already belongs to the resource.
 fn is_ours(name: &str, facts: &Facts) -> bool {
     facts.files.contains_key(&files::resource_path(name)) && facts.disk.has_metadata
 }
@@ -165,14 +167,14 @@ impl Plan {
         self.add(at, Order::run(line));
     }
 
-    /// A file that is there stays.
+    /// Adds a step that writes a file, unless the file exists.
     fn write(&mut self, at: Place, facts: &Facts, path: &str, text: &str, mode: u32) {
         if !facts.files.contains_key(path) {
             self.add(at, Order::Write { path: path.into(), text: text.into(), mode });
         }
     }
 
-    /// The nodes of `conf` that both machines are.
+    /// The node names that the two hosts have in `conf`.
     fn pair<'c>(&self, conf: &'c ClusterConf, here: &Facts, ends: (IpAddr, IpAddr)) -> Option<[&'c str; 2]> {
         let node = |names: [Option<String>; 2]| {
             names.iter().flatten().find_map(|name| conf.node_of_host(name)).map(|n| n.name.as_str())
@@ -181,7 +183,7 @@ impl Plan {
         Some([own, node([Some(self.name_of(Place::Peer).to_owned()), Some(ends.1.to_string())])?])
     }
 
-    /// The newest cluster.conf that there is, or a first one.
+    /// Returns the newest existing cluster.conf, or generates an initial one.
     fn configuration(
         &mut self,
         wishes: &Wishes,
@@ -218,12 +220,12 @@ impl Plan {
         Ok((text, conf))
     }
 
-    /// Gives the resource's minor.
+    /// Plans the preparation of both disks, and returns the resource's minor.
     fn disks(&mut self, wishes: &Wishes, nodes: &Nodes<'_>, ends: (IpAddr, IpAddr)) -> Result<u16, String> {
         let (name, path) = (&wishes.name, files::resource_path(&wishes.name));
         let paths = [&wishes.disk, wishes.peer_disk.as_ref().unwrap_or(&wishes.disk)];
         let mut hosts = [(ends.0, paths[0].as_str()), (ends.1, paths[1].as_str())];
-        // The same file from either machine.
+        // Sort, so that running the init on either host generates the same file.
         hosts.sort_unstable();
         let says = |words: String| nodes.iter().any(|(_, facts)| facts.resources.contains(&words));
         let minor = match nodes.iter().find_map(|(_, facts)| facts.files.get(&path)) {
@@ -281,7 +283,7 @@ impl Plan {
         self.sizes(wishes, nodes, paths).map(|()| minor)
     }
 
-    /// Whether the data of each disk fit on the other one.
+    /// Checks that each disk's data fits on the other disk.
     fn sizes(&self, wishes: &Wishes, nodes: &Nodes<'_>, paths: [&String; 2]) -> Result<(), String> {
         for (new, old) in [(0, 1), (1, 0)] {
             let ((at, facts), other) = (nodes[new], nodes[old].1);
@@ -299,7 +301,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Sees to it that a disk can get metadata.
+    /// Checks that a disk can receive metadata, and plans to wipe it if necessary.
     fn clear(
         &mut self,
         at: Place,
@@ -350,7 +352,7 @@ impl Plan {
             }
             None => self.add(Place::Witness, Order::Key { path, key: key.to_vec() }),
         }
-        // It is its target that remembers who was fenced.
+        // The witness needs the target engine, because that engine records which nodes were fenced.
         self.write(Place::Witness, facts, TARGETS_CONF, NO_TARGETS, 0o600);
         self.daemon(
             Place::Witness,
@@ -361,7 +363,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Has the daemon run these engines; `has_news`: it is to read its files in any case.
+    /// Ensures that the daemon runs `engines`. `has_news` forces it to reload its files.
     fn daemon(&mut self, at: Place, facts: &Facts, engines: &[&str], has_news: bool) {
         match &facts.engines {
             Some(running)
@@ -376,7 +378,7 @@ impl Plan {
         self.add(at, Order::Engines(engines.iter().map(|&engine| engine.to_owned()).collect()));
     }
 
-    /// The first copy of the data, and then the service.
+    /// Plans the initial sync, and then the service.
     fn service(
         &mut self,
         wishes: &Wishes,
@@ -395,7 +397,7 @@ impl Plan {
             for (at, _) in nodes.iter().filter(|(_, facts)| facts.is_diskless) {
                 self.run(*at, &format!("drbdadm attach {name}"));
             }
-            // A node that stayed in its cluster remembers that the replica did not start on the disk before.
+            // A node that stayed in the cluster still records that the replica failed to start on the previous disk.
             let is_member = |facts: &Facts| facts.engines.iter().flatten().any(|engine| engine == "cluster");
             let clone = format!("{name}-disk-clone");
             let replaced = nodes.iter().filter(|(_, facts)| !is_ours(name, facts) && is_member(facts));
@@ -436,7 +438,7 @@ impl Plan {
         Ok(())
     }
 
-    /// It stays as it is, and so has to be what is wished for.
+    /// Handles an existing service. It is left unchanged, so it must match the options.
     fn service_is_there(
         &mut self,
         wishes: &Wishes,

@@ -1,4 +1,4 @@
-//! `plinth iscsi bench`.
+//! `plinth iscsi bench`: measures a LUN's throughput and latency.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ pub struct Bench {
 }
 
 impl Bench {
-    /// Does it.
+    /// Runs the benchmark and prints the results.
     pub fn run(&self, units: &mut Units, json: bool) -> Result<()> {
         let block_bytes =
             u32::try_from(self.block.0).ok().filter(|b| *b > 0).context("--block: 1 to 4G would be right")?;

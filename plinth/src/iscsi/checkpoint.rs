@@ -1,4 +1,4 @@
-//! How far a copy came, in a file: with it, a copy that was interrupted goes on, and its checksum with it.
+//! Records a copy's progress in a file, so that an interrupted copy can resume, including its checksum.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,11 +19,11 @@ struct State {
     from: String,
     to: String,
     size_bytes: u64,
-    /// Everything before it is on the medium.
+    /// All data before this offset is on stable storage.
     position: u64,
-    /// The checksum of everything before it, as [`Sha256::put_down`] has it.
+    /// The hash state for the data before `position`, as encoded by [`Sha256::put_down`].
     sha256: String,
-    /// Which file or disk each name led to, as [`Identity::mark`] has it.
+    /// Identifies the file or disk to which each name referred; see [`Identity::mark`].
     from_mark: Option<String>,
     to_mark: Option<String>,
 }
@@ -31,7 +31,7 @@ struct State {
 impl Stored for State {
     const VERSION: u32 = 3;
 
-    /// Version 1 had the inner state of a library in the place of the checksum, and version 2 no marks.
+    /// Upgrades an older file. Version 1 stored a library's internal hash state, and version 2 had no marks.
     fn next(version: u32, mut fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
         match version {
             1 => {}
@@ -56,14 +56,15 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// The file at `path`, for a copy between these places.
+    /// A checkpoint at `path` for a copy from `from` to `to`.
     pub fn new(path: &Path, from: &Opened, to: &Opened) -> Checkpoint {
         let end = |of: &Opened| (of.name.clone(), of.identity.clone());
         let size_bytes = from.device.geometry().size_bytes;
         Checkpoint { path: path.to_owned(), from: end(from), to: end(to), size_bytes }
     }
 
-    /// Where the copy goes on; none where there is no file, or where what was copied is gone: the destination is `made` anew.
+    /// Returns the offset and hash state to resume from. `None` if there is no checkpoint, or if the destination was newly
+    /// created (`made`), so that the copied data is gone.
     pub fn load(&self, made: bool) -> Result<Option<(u64, Sha256)>> {
         let shown = self.path.display();
         let advice = "remove it to begin anew";
@@ -77,7 +78,8 @@ impl Checkpoint {
             );
         }
         if made {
-            // Where this copy ends early too, the next one must not go on where the one before it was.
+            // Remove the stale checkpoint. Otherwise, if this copy were also interrupted, the next one could resume at the old
+            // offset.
             self.done()?;
             return Ok(None);
         }
@@ -91,7 +93,7 @@ impl Checkpoint {
         Ok(Some((state.position, hash)))
     }
 
-    /// Everything before `position` is on the medium, and `hash` has taken it.
+    /// Records that all data before `position` is on stable storage and included in `hash`.
     pub fn save(&self, position: u64, hash: &Sha256) -> Result<()> {
         let state = State {
             from: self.from.0.clone(),
@@ -105,7 +107,7 @@ impl Checkpoint {
         Ok(state::write(&self.path, &state, 0o600)?)
     }
 
-    /// The copy is whole, or begins anew: nothing goes on from here.
+    /// Removes the checkpoint, because the copy is complete or starts over.
     pub fn done(&self) -> Result<()> {
         match std::fs::remove_file(&self.path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
@@ -164,7 +166,7 @@ mod tests {
     fn a_copy_that_the_first_release_began_goes_on() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        // As it was written after 256 MiB of zeroes.
+        // The state as the first release wrote it after 256 MiB of zeroes.
         let words = "92c2e12dc5bd6376507922ce036770ec23f6356d07a63d4d72f6b61dfd123194";
         let text = format!(
             r#"{{"version":1,"from":"a","to":"b","size_bytes":629145600,"position":268435456,"sha256":"{words}0000400000000000{:0128}"}}"#,

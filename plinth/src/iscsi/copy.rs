@@ -1,4 +1,4 @@
-//! `plinth iscsi copy`.
+//! `plinth iscsi copy`: copies between LUNs, files and block devices.
 
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ use super::place::{Opened, Units};
 use super::sha256::Sha256;
 use crate::ask::print_json;
 
-/// Bytes between two checkpoints.
+/// The number of bytes between checkpoints.
 const CHECKPOINT_BYTES: u64 = 256 << 20;
 
 #[derive(Debug, Args)]
@@ -33,16 +33,16 @@ pub struct Copy {
     flow: Flow,
 }
 
-/// What was done.
+/// The result of a copy.
 #[derive(Debug, Default)]
 struct Done {
-    /// Bytes that were zeroes.
+    /// The number of bytes in holes and all-zero pieces.
     zero_bytes: u64,
     sha256: String,
 }
 
 impl Copy {
-    /// Does it.
+    /// Runs the copy and prints its checksum.
     pub fn run(&self, units: &mut Units, json: bool) -> Result<()> {
         let from = units.source(&self.from)?;
         let size = from.device.geometry().size_bytes;
@@ -60,7 +60,7 @@ impl Copy {
         if self.verify {
             self.read_back(&to, size, &done.sha256, json)?;
         }
-        // Only now: a copy that is wrong must not look whole to the next call.
+        // Remove the checkpoint only after verification, so that a corrupt copy does not look complete to the next run.
         checkpoint.map_or(Ok(()), |c| c.done())?;
         if json {
             return print_json(&json!({
@@ -128,7 +128,7 @@ impl Copy {
     }
 }
 
-/// Puts `piece` into the checksum; data that are all zero come back as a hole.
+/// Adds `piece` to the checksum and returns it. Data that is all zero is returned as a hole.
 fn take(hash: &mut Sha256, piece: Piece) -> Piece {
     match piece {
         Piece::Data(buf) => {
@@ -179,7 +179,7 @@ mod tests {
         let mut data: Vec<u8> = (0..3 * mib).map(|i: usize| (i * i / 7) as u8).collect();
         data[2 * mib..][..mib / 2].fill(0);
         std::fs::write(&from, &data).unwrap();
-        // As if the first call had been killed after a MiB; what it had written is marked, to see that it is left alone.
+        // Simulate a run that was killed after 1 MiB. Its output is a marker pattern, to show that it is not rewritten.
         let mut begun = vec![0xee; mib];
         begun.resize(3 * mib, 0x11);
         std::fs::write(&to, &begun).unwrap();
@@ -202,7 +202,7 @@ mod tests {
         let copied = std::fs::read(&to).unwrap();
         assert!(copied[..mib] == begun[..mib] && copied[mib..] == data[mib..]);
         assert!(!state.exists());
-        // A whole copy reads back what it wrote; the marked one is not what its checksum says.
+        // A complete copy passes verification. The copy with the marker pattern does not match its checksum.
         job(true).run(&mut Units::new(Default::default()), true).unwrap();
         assert!(std::fs::read(&to).unwrap() == data);
         interrupted(mib as u64, &hash);
@@ -271,7 +271,7 @@ mod tests {
             assert!(refused.contains(&format!("{replaced} is not what it was")), "{refused}");
             assert_eq!(std::fs::read(replaced).unwrap(), [2; 8192]);
         }
-        // A copy that is gone is made anew, from its beginning.
+        // A destination that was deleted is copied again from the start.
         interrupted();
         std::fs::remove_file(&to).unwrap();
         job().run(&mut Units::new(Default::default()), true).unwrap();

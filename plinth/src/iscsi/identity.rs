@@ -1,4 +1,4 @@
-//! Which file or disk a name led to: two names may lead to one, and one name to another one later.
+//! Identifies the file or disk behind a name. Two names may refer to the same one, and a name may later refer to a different one.
 
 use std::fs::Metadata;
 use std::io;
@@ -6,33 +6,33 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-/// Whether it is a block device, and its numbers.
+/// Whether it is a block device, its device number, and its inode number (0 for a block device).
 type Numbers = (bool, u64, u64);
 
-/// See the module.
+/// The identity of a file, block device or LUN.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// What all names of it have in common. None of a unit.
+    /// The numbers that all names of the file or device share. `None` for a LUN.
     node: Option<Numbers>,
-    /// The file that a loop device stands on.
+    /// The backing file of a loop device.
     below: Option<Numbers>,
-    /// Changes when another one takes its place; none where nothing tells them apart.
+    /// A value that changes if the file or disk is replaced. `None` if a replacement cannot be detected.
     pub mark: Option<String>,
 }
 
 impl Identity {
-    /// A unit with this designator.
+    /// The identity of a LUN with the given WWID.
     pub fn of_unit(wwid: Option<String>) -> Identity {
         Identity { mark: wwid.filter(|w| !w.is_empty()), ..Identity::default() }
     }
 
-    /// A file or block device that is read: a file that was written since is another one.
+    /// The identity of a source file or block device. A file that has been modified since counts as a different file.
     pub fn of_source(path: &Path) -> io::Result<Identity> {
         let written = |meta: &Metadata| format!("written {}.{:09}", meta.mtime(), meta.mtime_nsec());
         Identity::of(path, |meta| Some(written(meta)))
     }
 
-    /// One that is written.
+    /// The identity of a destination file or block device.
     pub fn of_destination(path: &Path) -> io::Result<Identity> {
         let made = |meta: &Metadata| meta.created().ok()?.duration_since(UNIX_EPOCH).ok();
         Identity::of(path, |meta| {
@@ -51,12 +51,12 @@ impl Identity {
                 mark: mark_of_device(meta.rdev()),
             });
         }
-        // The number of the file system is not the same after a restart of the machine.
+        // Omit the file system's device number, because it can change after a reboot.
         let mark = format!("inode {} {}", meta.ino(), time(&meta).unwrap_or_default());
         Ok(Identity { node: Some((false, meta.dev(), meta.ino())), below: None, mark: Some(mark) })
     }
 
-    /// Both names lead to one file or device, or one to a loop device on the other.
+    /// Whether both refer to the same file or device, or one is a loop device backed by the other.
     pub fn is_same(&self, other: &Identity) -> bool {
         let same = |a: Option<Numbers>, b: Option<Numbers>| a.is_some() && a == b;
         same(self.node, other.node) || same(self.below, other.node) || same(self.node, other.below)
@@ -68,15 +68,16 @@ fn folder(number: u64) -> PathBuf {
     PathBuf::from(format!("/sys/dev/block/{major}:{minor}"))
 }
 
-/// The file of a loop device, or of the one that a partition is on. What `plinth attach` made has none that has a name.
+/// The backing file of a loop device, or of a partition's parent loop device. Devices from `plinth attach` have no named backing
+/// file.
 fn backing_file(number: u64) -> Option<String> {
     let read = |name| std::fs::read_to_string(folder(number).join(name)).ok();
     let file = read("loop/backing_file").or_else(|| read("../loop/backing_file"))?;
     Some(file.trim_end_matches('\n').to_owned()).filter(|file| file != "/")
 }
 
-/// What the kernel knows a disk by, whichever name it has today. One without a name of its own is another one after a restart of the
-/// machine.
+/// The kernel's identifier for a disk, independent of its current name. A disk without a persistent ID counts as a different disk
+/// after a reboot.
 fn mark_of_device(number: u64) -> Option<String> {
     let read = |name: &str| std::fs::read_to_string(folder(number).join(name)).ok();
     let disk = ["wwid", "device/wwid", "dm/uuid", "../wwid", "../device/wwid"].into_iter().find_map(read);
@@ -88,7 +89,7 @@ fn mark_of_device(number: u64) -> Option<String> {
             count.trim()
         ))
     })?;
-    // Of a partition.
+    // Only partitions have a start sector.
     let start = read("start").unwrap_or_default();
     Some(format!("{} {}", disk.trim(), start.trim()).trim().to_owned())
 }

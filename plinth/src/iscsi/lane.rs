@@ -1,10 +1,10 @@
-//! Devices read and written in order by one thread, with several requests in flight.
+//! Sequential device I/O on one thread, with several requests in flight.
 //!
 //! ```text
 //!   Reader::next ◀─ in order ─ window of reads ◀── Lane (the thread's ring) ──▶ writes in flight ◀─ Writer::put
 //! ```
 //!
-//! Whoever waits turns the ring for both, so that reads go on while a write is waited for.
+//! The reader and the writer each drive the shared ring while they wait, so reads continue while a write is pending.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -18,16 +18,16 @@ use block::{
 pub use clvm_engine::copy::is_zero;
 use reactor::{Ring, clock};
 
-/// Bytes of one request.
+/// The size of one request, in bytes.
 pub const PIECE: u64 = 1 << 20;
-/// Bytes that are asked about at a time, where a device tells holes from data.
+/// The range covered by one mapping request, on devices that report holes.
 const MAP: u64 = 1 << 30;
 
-/// The thread's ring.
+/// The calling thread's io_uring.
 pub struct Lane(Rc<Ring>);
 
 impl Lane {
-    /// One for the calling thread.
+    /// Creates a ring for the calling thread.
     pub fn new() -> std::io::Result<Rc<Lane>> {
         Ring::new().map(|ring| Rc::new(Lane(ring)))
     }
@@ -36,7 +36,7 @@ impl Lane {
         device.open(&self.0.channel_context())
     }
 
-    /// Waits until something is completed, and hands it to its owner.
+    /// Waits for completions and dispatches them.
     fn turn(&self) -> Result<(), IoError> {
         if self.0.completions().run() > 0 {
             return Ok(());
@@ -49,7 +49,7 @@ impl Lane {
     }
 }
 
-/// Requests that came back, with their tokens.
+/// A queue of completed requests and their tokens.
 #[derive(Default)]
 struct Back(RefCell<VecDeque<(u64, Request)>>);
 
@@ -61,14 +61,14 @@ impl Complete for Back {
 
 /// A piece of a device's content.
 pub enum Piece {
-    /// These bytes.
+    /// Data that was read.
     Data(Buf),
-    /// So many zeroes that are stored nowhere.
+    /// A hole of this many bytes, which reads as zeroes.
     Hole(u64),
 }
 
 impl Piece {
-    /// Its length, bytes.
+    /// The length in bytes.
     pub fn len(&self) -> u64 {
         match self {
             Piece::Data(buf) => buf.len() as u64,
@@ -82,18 +82,18 @@ enum Slot {
     Here(Result<Piece, IoError>),
 }
 
-/// Reads a device from one place to another, in order.
+/// Reads a range of a device in order.
 pub struct Reader {
     lane: Rc<Lane>,
     channel: Rc<dyn Channel>,
     back: Rc<Back>,
     depth: usize,
-    /// Whether the device tells holes from data.
+    /// Whether the device reports holes.
     maps: bool,
     mapped: VecDeque<Extent>,
     next: u64,
     end: u64,
-    /// Token of the first slot.
+    /// The token of the first slot in `window`.
     first: u64,
     window: VecDeque<Slot>,
 }
@@ -120,7 +120,7 @@ impl Reader {
         })
     }
 
-    /// The next piece; none at the end.
+    /// Returns the next piece, or `None` at the end.
     pub fn next(&mut self) -> Result<Option<Piece>, IoError> {
         loop {
             self.fill()?;
@@ -169,9 +169,9 @@ impl Reader {
         Ok(())
     }
 
-    /// Asks what is mapped from `next` on. False where the device does not say after all.
+    /// Requests the extents from `next` on. Returns false if the device turns out not to report them.
     fn ask(&mut self) -> Result<bool, IoError> {
-        // The answer is waited for alone: reads before it are on their way meanwhile.
+        // Wait only for this request. Earlier reads stay in flight in the meantime.
         let token = u64::MAX;
         let mut request = Request::new(Op::Map, self.next, MAP.min(self.end - self.next));
         request.push_frame(Rc::clone(&self.back) as Rc<dyn Complete>, token);
@@ -183,7 +183,7 @@ impl Reader {
                 None => self.lane.turn()?,
             }
         };
-        // Extents in order, from `next` on without a gap: what else comes is no answer.
+        // Accept the reply only if its extents start at `next` and are contiguous.
         let mut at = self.next;
         let whole = done.extents.iter().all(|e| {
             let fits = e.offset == at && e.len > 0 && e.len <= MAP;
@@ -211,7 +211,7 @@ impl Reader {
 }
 
 impl Drop for Reader {
-    /// Requests that are out come back to a `Back` that nobody reads; the ring must not go before them.
+    /// Waits for the reads in flight and discards them, because the ring must outlive them.
     fn drop(&mut self) {
         while self.window.iter().any(|slot| matches!(slot, Slot::Waits)) {
             self.sort();
@@ -223,14 +223,14 @@ impl Drop for Reader {
     }
 }
 
-/// Writes a device.
+/// Writes to a device with several requests in flight.
 pub struct Writer {
     lane: Rc<Lane>,
     channel: Rc<dyn Channel>,
     back: Rc<Back>,
     depth: usize,
     out: usize,
-    /// The device makes zeroes by itself.
+    /// Whether the device supports write-zeroes requests.
     zeroes: bool,
     failed: Option<IoError>,
 }
@@ -250,7 +250,7 @@ impl Writer {
         })
     }
 
-    /// Writes `piece` at `offset`, soon. An error may be that of an earlier piece.
+    /// Submits a write of `piece` at `offset`. An error may belong to an earlier piece.
     pub fn put(&mut self, offset: u64, piece: Piece) -> Result<(), IoError> {
         match piece {
             Piece::Data(buf) => self.submit(Request::write(offset, std::iter::once(buf).collect(), false)),
@@ -311,7 +311,7 @@ impl Writer {
         }
     }
 
-    /// Everything that was put is on the medium when this returns.
+    /// Waits until all submitted data is on stable storage.
     pub fn flush(&mut self) -> Result<(), IoError> {
         self.wait_for(0)?;
         self.submit(Request::flush())?;
@@ -332,7 +332,7 @@ impl Drop for Writer {
     }
 }
 
-/// The part of a device that a whole number of both devices' blocks covers, or why it cannot be copied.
+/// Checks that the source fits on the destination, and is a whole number of the destination's blocks.
 pub fn blocks_fit(from: &Geometry, to: &Geometry) -> Result<(), String> {
     let block = u64::from(to.logical_block_bytes);
     if from.size_bytes > to.size_bytes {

@@ -1,4 +1,4 @@
-//! `plinth iscsi`: units of a target for scripts, without a daemon: read, write, copy, verify, bench.
+//! `plinth iscsi`: reads, writes, copies, verifies and benchmarks LUNs from scripts, without a daemon.
 
 mod bench;
 mod checkpoint;
@@ -60,10 +60,10 @@ impl Flow {
     }
 }
 
-/// The exit code of a program that SIGPIPE ended, which is what shells know for this.
+/// The exit code that shells report for a program killed by SIGPIPE.
 const UNREAD: i32 = 128 + 13;
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     let Arguments { command, access, json } = match crate::arguments::parse(arguments) {
         Ok(parsed) => parsed,
@@ -80,7 +80,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
     };
     match result {
         Ok(()) => 0,
-        // Who reads the bytes of a unit has seen enough.
+        // The process that was reading the LUN's data has closed the pipe.
         Err(_) if tool::output::is_unread() => UNREAD,
         Err(e) => {
             eprintln!("plinth iscsi {name}: {e:#}");

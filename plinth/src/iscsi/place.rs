@@ -1,4 +1,4 @@
-//! Where data come from and go to: a unit by its URL, or a file.
+//! Opens sources and destinations: a LUN by its URL, or a file.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,11 +18,11 @@ use super::identity::Identity;
 use super::lane::blocks_fit;
 use super::url::{Url, is_url};
 
-/// The name where this machine has none.
+/// The initiator name to use if this host has none.
 const INITIATOR: &str = "iqn.2026-11.org.plinth:tool";
-/// How long a logout may take at the end.
+/// The timeout for the final logout.
 const LOGOUT_MAX: Duration = Duration::from_secs(5);
-/// Attempts of a login: whoever waits for a command wants to know soon.
+/// The number of login attempts. It is small so that the command fails quickly.
 const ATTEMPTS: u32 = 3;
 
 /// How units are reached.
@@ -47,7 +47,7 @@ fn variable(name: &str) -> Option<String> {
 }
 
 impl Access {
-    /// The account of `url`; variables are those of libiscsi.
+    /// The initiator's and target's CHAP accounts for `url`. The environment variables are those of libiscsi.
     fn accounts(&self, url: &Url) -> Result<(Option<Account>, Option<Account>)> {
         let Some(user) = url.user.clone().or_else(|| variable("LIBISCSI_CHAP_USERNAME")) else {
             return Ok((None, None));
@@ -90,7 +90,7 @@ impl Access {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Ok(Connect {
             target: Some(url.target.clone()),
-            // A session of its own: one with the ISID of another would end that.
+            // Use a unique ISID, because a login with another session's ISID would terminate that session.
             iface: format!("tool {} {}", std::process::id(), now.as_nanos()),
             account,
             target_account,
@@ -105,31 +105,31 @@ impl Access {
     }
 }
 
-/// Sessions of this process; they end with it.
+/// This process's iSCSI sessions, which are logged out on drop.
 pub struct Units {
     access: Access,
     registry: Arc<Registry>,
     engine: Option<(Home, Initiator)>,
-    /// Sessions by portal and target: two units of one target share one.
+    /// Session IDs by portal and target. LUNs of the same target share a session.
     sessions: BTreeMap<(String, u16, String), u32>,
 }
 
-/// A place that was opened.
+/// An open source or destination.
 pub struct Opened {
-    /// The device.
+    /// The block device through which it is accessed.
     pub device: Arc<dyn BlockDevice>,
-    /// What it is called, without a password.
+    /// Its display name, without any password.
     pub name: String,
-    /// Which file or disk the name led to.
+    /// The file or disk to which the name referred.
     pub identity: Identity,
-    /// Everything in it is zero.
+    /// Whether it is known to contain only zeroes.
     pub empty: bool,
-    /// A regular file to write, which takes the size of what is written.
+    /// Set if the destination is a regular file, which is resized to match the source.
     file: Option<File>,
 }
 
 impl Opened {
-    /// Fails where `from` cannot be copied here.
+    /// Fails if `from` cannot be copied to this destination.
     pub fn check(&self, from: &Opened) -> Result<()> {
         let same = from.name == self.name || from.identity.is_same(&self.identity);
         ensure!(!same, "{}: that is both the source and the destination", from.name);
@@ -141,10 +141,10 @@ impl Opened {
         fits.map_err(|why| anyhow::anyhow!("{} does not fit into {}: {why}", from.name, self.name))
     }
 
-    /// Empties a regular file, and gives it `size_bytes` of zeroes.
+    /// Resets a regular file to `size_bytes` of zeroes.
     pub fn start_anew(&mut self, size_bytes: u64) -> Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
-        // A size that the file system refuses costs nothing of what is there.
+        // Try the new size first, so that the content survives if the file system rejects that size.
         let sized =
             file.set_len(size_bytes).and_then(|()| file.set_len(0)).and_then(|()| file.set_len(size_bytes));
         sized.with_context(|| self.name.clone())?;
@@ -154,8 +154,8 @@ impl Opened {
     }
 }
 
-/// A regular file that is to be written, made where there is none. It keeps its content, and is refused where another process has
-/// it as a device. True: it was made.
+/// Opens a regular file for writing without truncating it, and creates it if necessary. Fails if another process uses it as a
+/// device. The flag is true if the file was created.
 pub fn claim(path: &Path) -> Result<(File, FileDevice, bool)> {
     let shown = || path.display().to_string();
     let made = !path.exists();
@@ -165,12 +165,12 @@ pub fn claim(path: &Path) -> Result<(File, FileDevice, bool)> {
 }
 
 impl Units {
-    /// None yet.
+    /// Creates an empty set of sessions.
     pub fn new(access: Access) -> Units {
         Units { access, registry: Arc::default(), engine: None, sessions: BTreeMap::new() }
     }
 
-    /// The thread that their requests go by.
+    /// The reactor thread that handles the sessions' requests.
     pub fn home(&self) -> Option<&Home> {
         self.engine.as_ref().map(|(home, _)| home)
     }
@@ -186,7 +186,7 @@ impl Units {
         Ok(initiator)
     }
 
-    /// Logs in and finds the unit.
+    /// Logs in and opens the LUN.
     pub fn open_unit(&mut self, url: &Url) -> Result<Opened> {
         let initiator = self.initiator()?;
         let key = (url.host.clone(), url.port, url.target.clone());
@@ -223,7 +223,7 @@ impl Units {
         })
     }
 
-    /// A unit or a file to read.
+    /// Opens a LUN or file for reading.
     pub fn source(&mut self, text: &str) -> Result<Opened> {
         if is_url(text) {
             return self.open_unit(&text.parse()?);
@@ -239,7 +239,7 @@ impl Units {
         Ok(opened(path, device, identity, None))
     }
 
-    /// A unit or a file to write, as it is; a file is made where there is none, and then `true` comes with it.
+    /// Opens a LUN or file for writing, without changing its content. The flag is true if a missing file was created.
     pub fn destination(&mut self, text: &str) -> Result<(Opened, bool)> {
         if is_url(text) {
             return Ok((self.open_unit(&text.parse()?)?, false));

@@ -1,21 +1,21 @@
-//! SHA-256 that can be put down and taken up again: what is kept between two blocks is the intermediate hash value of FIPS 180-4
-//! (6.2.2), which every implementation has.
+//! SHA-256 whose state can be saved and restored. The saved state is the intermediate hash value of FIPS 180-4 (6.2.2), which is
+//! independent of the implementation.
 
 use sha2::block_api::compress256;
 
 use super::hex;
 
 const BLOCK: usize = 64;
-/// FIPS 180-4 5.3.3.
+/// The initial hash value (FIPS 180-4, 5.3.3).
 const BEGIN: [u32; 8] =
     [0x6a09_e667, 0xbb67_ae85, 0x3c6e_f372, 0xa54f_f53a, 0x510e_527f, 0x9b05_688c, 0x1f83_d9ab, 0x5be0_cd19];
 
-/// The checksum of what came until now.
+/// The hash state for the data so far.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sha256 {
     words: [u32; 8],
     len: u64,
-    /// The first `len % BLOCK` bytes came after the last whole block.
+    /// The data after the last complete block, in the first `len % BLOCK` bytes.
     rest: [u8; BLOCK],
 }
 
@@ -30,7 +30,7 @@ impl Sha256 {
         (self.len % BLOCK as u64) as usize
     }
 
-    /// Takes more.
+    /// Adds `bytes` to the hash.
     pub fn update(&mut self, mut bytes: &[u8]) {
         let filled = self.rest_len();
         self.len += bytes.len() as u64;
@@ -48,7 +48,7 @@ impl Sha256 {
         self.rest[..rest.len()].copy_from_slice(rest);
     }
 
-    /// The checksum as digits.
+    /// Returns the digest as hex digits.
     pub fn finish(mut self) -> String {
         let bits = self.len * 8;
         let filled = self.rest_len();
@@ -59,21 +59,22 @@ impl Sha256 {
         hex(&self.words.map(u32::to_be_bytes).concat())
     }
 
-    /// What is to be kept beside the number of bytes: the intermediate hash value, and the bytes after the last whole block.
+    /// Serializes the intermediate hash value and the bytes after the last complete block. The caller must save the length
+    /// separately.
     pub fn put_down(&self) -> String {
         let words = self.words.map(u32::to_be_bytes).concat();
         hex(&[&words, &self.rest[..self.rest_len()]].concat())
     }
 
-    /// Goes on after `len` bytes; none where `kept` was not put down there.
+    /// Restores the state after `len` bytes. Returns `None` if `kept` is not a valid state for that length.
     pub fn take_up(kept: &str, len: u64) -> Option<Sha256> {
         let bytes = from_hex(kept)?;
         let (words, after) = bytes.split_at_checked(32)?;
         Sha256::of_parts(words, len, after, u32::from_be_bytes)
     }
 
-    /// The same from the inner state of the library that the first release used: words and the number of blocks, little-endian; the
-    /// number of bytes after the last block, and these, filled up with zeroes.
+    /// Restores the internal state of the library that the first release used. It consists of the words and the block count
+    /// (little-endian), the number of bytes after the last block, and those bytes padded with zeroes.
     pub fn take_up_first_release(kept: &str, len: u64) -> Option<Sha256> {
         let bytes = from_hex(kept).filter(|bytes| bytes.len() == 32 + 8 + BLOCK)?;
         let (words, bytes) = bytes.split_at(32);

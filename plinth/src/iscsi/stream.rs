@@ -1,4 +1,4 @@
-//! `plinth iscsi read` and `write`: a unit as a stream of bytes.
+//! `plinth iscsi read` and `write`: access a LUN as a byte stream.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read as _, Seek, SeekFrom, Write as _};
@@ -48,11 +48,11 @@ pub struct Write {
     flow: Flow,
 }
 
-/// Where a stream goes: holes of a file stay holes.
+/// The destination of a stream. Holes stay sparse in a file.
 enum Sink {
     File {
         file: File,
-        /// Keeps others from it.
+        /// Keeps other processes from using the file as a device.
         _claimed: FileDevice,
     },
     Stream(Output),
@@ -67,7 +67,7 @@ impl Sink {
             );
             return Ok(Sink::Stream(Output));
         };
-        // A pipe or a device has no holes.
+        // Require a regular file, because a pipe or device cannot have holes.
         let regular = path.metadata().map_or(true, |m| m.is_file());
         ensure!(regular, "{}: no regular file; `plinth iscsi copy` writes to devices", path.display());
         let (file, claimed, _) = claim(path)?;
@@ -75,7 +75,7 @@ impl Sink {
         Ok(Sink::File { file, _claimed: claimed })
     }
 
-    /// Bytes `from..to` of `piece`.
+    /// Writes bytes `from..to` of `piece`.
     fn put(&mut self, piece: &Piece, from: u64, to: u64) -> io::Result<()> {
         match (self, piece) {
             (Sink::File { file, .. }, Piece::Data(buf)) => file.write_all(&buf[from as usize..to as usize]),
@@ -91,7 +91,7 @@ impl Sink {
 
     fn finish(self, len: u64) -> io::Result<()> {
         match self {
-            // Holes at the end are not there before the length says so.
+            // A trailing hole exists only once the length is set.
             Sink::File { file, .. } => file.set_len(len).and_then(|()| file.sync_all()),
             Sink::Stream(mut out) => out.flush(),
         }
@@ -99,7 +99,7 @@ impl Sink {
 }
 
 impl Read {
-    /// Does it.
+    /// Reads the requested range into the file or to standard output.
     pub fn run(&self, units: &mut Units, json: bool) -> Result<()> {
         let from = units.open_unit(&self.url)?;
         let geometry = from.device.geometry();
@@ -108,7 +108,7 @@ impl Read {
         let length = self.length.map_or(size - start, |l| l.0);
         let end = start.checked_add(length).filter(|end| *end <= size);
         let end = end.with_context(|| format!("{}: it ends at byte {size}", from.name))?;
-        // Whole blocks are read, and what was asked for is cut out.
+        // Read whole blocks, and trim them to the requested range.
         let block = u64::from(geometry.logical_block_bytes);
         let (low, high) = (start - start % block, end.next_multiple_of(block));
         let mut sink = Sink::open(self.file.as_ref())?;
@@ -127,7 +127,7 @@ impl Read {
         sink.finish(length).context("writing what was read")?;
         let took = progress.done();
         match json {
-            // To standard error where the bytes went to standard output.
+            // Print to standard error if the data went to standard output.
             true if self.file.is_none() => {
                 eprintln!("{}", json!({ "bytes": length, "seconds": took.as_secs_f64() }));
             }
@@ -139,7 +139,7 @@ impl Read {
 }
 
 impl Write {
-    /// Does it.
+    /// Writes the file or standard input to the LUN.
     pub fn run(&self, units: &mut Units, json: bool) -> Result<()> {
         let (mut input, total): (Box<dyn io::Read>, _) =
             match self.file.as_ref().filter(|p| p.as_os_str() != "-") {
@@ -194,7 +194,7 @@ impl Write {
     }
 }
 
-/// Fills `buf`; less only at the end.
+/// Fills `buf` and returns the length, which is short only at the end of the input.
 fn fill(input: &mut dyn io::Read, buf: &mut [u8]) -> io::Result<usize> {
     let mut have = 0;
     while have < buf.len() {
@@ -208,7 +208,7 @@ fn fill(input: &mut dyn io::Read, buf: &mut [u8]) -> io::Result<usize> {
     Ok(have)
 }
 
-/// What is behind the end of the stream in its last block stays as it is.
+/// Pads `buf` to a whole block with the device's existing data, so that the bytes after the end of the stream are preserved.
 fn with_rest_of_block(
     lane: &std::rc::Rc<Lane>,
     to: &Opened,

@@ -1,25 +1,25 @@
-//! `iscsi://[user[%password]@]host[:port]/iqn/lun`, as libiscsi writes the address of a unit.
+//! Parses LUN URLs in libiscsi's format: `iscsi://[user[%password]@]host[:port]/iqn/lun`.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// The port of iSCSI.
+/// The default iSCSI port.
 const PORT: u16 = 3260;
 
-/// A unit's address.
+/// The URL of a LUN.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Url {
-    /// The user of CHAP.
+    /// The CHAP user name.
     pub user: Option<String>,
-    /// Its password, where the address has it.
+    /// The CHAP password, if the URL contains one.
     pub password: Option<String>,
-    /// The portal's host; IPv6 without brackets.
+    /// The portal's host. An IPv6 address has no brackets.
     pub host: String,
     /// The portal's port.
     pub port: u16,
     /// The target's iSCSI name.
     pub target: String,
-    /// The unit's number.
+    /// The logical unit number.
     pub lun: u32,
 }
 
@@ -29,7 +29,7 @@ impl fmt::Debug for Url {
     }
 }
 
-/// Without the password: addresses are printed and kept in state files.
+/// Omits the password, because URLs are printed and stored in state files.
 impl fmt::Display for Url {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("iscsi://")?;
@@ -44,7 +44,7 @@ impl fmt::Display for Url {
     }
 }
 
-/// What is wrong with an address.
+/// The error for an invalid URL.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what}; iscsi://[user[%password]@]host[:port]/iqn.../lun would be right")]
 pub struct UrlError {
@@ -55,7 +55,7 @@ fn wrong<T>(what: impl Into<String>) -> Result<T, UrlError> {
     Err(UrlError { what: what.into() })
 }
 
-/// Whether `text` is meant to be such an address.
+/// Whether `text` starts with the iSCSI URL scheme.
 pub fn is_url(text: &str) -> bool {
     text.get(..SCHEME.len()).is_some_and(|s| s.eq_ignore_ascii_case(SCHEME))
 }
@@ -70,7 +70,7 @@ impl FromStr for Url {
             return wrong(format!("{text} does not begin with {SCHEME}"));
         }
         let rest = text.get(SCHEME.len()..).unwrap_or_default();
-        // The password may have a slash or an @ in it; the names after it have no @.
+        // Split at the last @. The password may contain a slash or an @, but the names after it contain no @.
         let (login, place) = match rest.rsplit_once('@') {
             Some((login, place)) => (Some(login), place),
             None => (None, rest),

@@ -1,4 +1,4 @@
-//! `plinth iscsi verify`.
+//! `plinth iscsi verify`: compares two devices, or one device with a checksum.
 
 use std::rc::Rc;
 
@@ -28,7 +28,7 @@ pub struct Verify {
 }
 
 impl Verify {
-    /// Does it.
+    /// Runs the comparison and prints the checksum.
     pub fn run(&self, units: &mut Units, json: bool) -> Result<()> {
         let one = units.source(&self.one)?;
         let size = one.device.geometry().size_bytes;
@@ -59,7 +59,7 @@ impl Verify {
         Ok(())
     }
 
-    /// The checksum of both; an error where they differ.
+    /// Compares both devices and returns their checksum. Fails if they differ.
     fn compare(&self, one: &Opened, other: &Opened, size: u64, progress: &Progress) -> Result<String> {
         let lane = Lane::new()?;
         let mut sides = [Side::new(&lane, one, size, self.flow)?, Side::new(&lane, other, size, self.flow)?];
@@ -83,12 +83,12 @@ impl Verify {
     }
 }
 
-/// One of two devices that are read side by side.
+/// One of the two devices that are read in lockstep.
 struct Side<'a> {
     reader: Reader,
     name: &'a str,
     piece: Piece,
-    /// Bytes of the piece that were compared.
+    /// The number of bytes of `piece` that have been compared.
     used: u64,
 }
 
@@ -99,7 +99,7 @@ impl<'a> Side<'a> {
         Ok(Side { reader, name: &of.name, piece: Piece::Hole(0), used: 0 })
     }
 
-    /// Bytes that can be taken at once; 0 at the end.
+    /// The number of bytes available in the current piece, or 0 at the end.
     fn ready(&mut self) -> Result<u64> {
         if self.used == self.piece.len() {
             let next = self.reader.next().with_context(|| format!("reading {}", self.name))?;
@@ -108,7 +108,7 @@ impl<'a> Side<'a> {
         Ok(self.piece.len() - self.used)
     }
 
-    /// The next `len` bytes, at most those that are ready; none: they are all zero.
+    /// Takes the next `len` bytes, which must be available. `None` means that they are a hole.
     fn take(&mut self, len: u64) -> Option<&[u8]> {
         let from = self.used as usize;
         self.used += len;
@@ -119,7 +119,7 @@ impl<'a> Side<'a> {
     }
 }
 
-/// The first place where they differ; none stands for zeroes.
+/// The offset of the first difference. A `None` argument stands for zeroes.
 fn difference(a: Option<&[u8]>, b: Option<&[u8]>) -> Option<u64> {
     let first = match (a, b) {
         (Some(a), Some(b)) if a == b => None,
