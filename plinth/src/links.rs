@@ -1,5 +1,5 @@
-//! `plinth links DIR`: a symbolic link for each command that stands for a tool, and one for `plinth` itself where the shell looks
-//! for programs.
+//! `plinth links DIR`: creates a symlink for each command that replaces a stock tool. If `DIR` is in the PATH, it also creates
+//! one for `plinth` itself.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -11,10 +11,10 @@ const USAGE: &str = "Usage: plinth links DIR
 Makes a link for each of plinth's tools in DIR, which is made if it is missing. In a folder of the PATH there is one for plinth
 itself as well, and none that would hide a tool of an installed Pacemaker.";
 
-/// A Pacemaker may run Plinth's agents, and these have to reach it.
+/// Pacemaker's tools, which must not be shadowed: Pacemaker may run Plinth's agents, and they must be able to reach it.
 const PACEMAKERS: &[&str] = &["pcs", "crm", "crm_mon", "crm_attribute", "crm_master", "crm_node"];
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     let [_, dir] = arguments else {
         eprintln!("{USAGE}");
@@ -64,9 +64,9 @@ fn make(dir: &Path) -> io::Result<Vec<PathBuf>> {
             continue;
         }
         match std::fs::symlink_metadata(&path) {
-            // Only a link is replaced: a real program of that name is somebody else's.
+            // Replace only symlinks. A real program with this name belongs to another package.
             Ok(meta) if meta.is_symlink() => std::fs::remove_file(&path).map_err(explain)?,
-            // The program lies in this directory under its own name.
+            // The program itself is in this directory under that name.
             Ok(_) if path.canonicalize()? == program => continue,
             Ok(_) => {
                 return Err(explain(io::Error::new(
@@ -82,12 +82,12 @@ fn make(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(made)
 }
 
-/// The tools of lvm2 are links to one program, which machines need to start.
+/// Whether `path` is one of lvm2's tools. They are links to a single program, which the host needs in order to boot.
 fn leads_to_lvm2(path: &Path, program: &Path) -> bool {
     path.canonicalize().is_ok_and(|real| real != *program && real.file_name() == Some(OsStr::new("lvm")))
 }
 
-/// The tool of that name in `path`, where it is one of Pacemaker's. Ours are links.
+/// Finds Pacemaker's own tool of this name in `path`. It is a regular file, whereas Plinth's tools are links.
 fn pacemakers(name: &str, path: &OsStr) -> Option<PathBuf> {
     let mut all =
         std::env::split_paths(path).map(|dir| dir.join(name)).filter(|_| PACEMAKERS.contains(&name));

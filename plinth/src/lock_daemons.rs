@@ -1,5 +1,5 @@
-//! `clvmd` and `lvmlockd`: processes of these names that are there while the node daemon's volumes are part of a cluster. They lock nothing:
-//! plinthd does. Pacemaker's LVM-activate looks for them before it activates a volume of a shared group.
+//! `clvmd` and `lvmlockd`: placeholder processes that run while the node daemon's volumes are part of a cluster. plinthd does the
+//! locking. They exist because Pacemaker's LVM-activate checks for them before it activates a volume of a shared group.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -12,11 +12,11 @@ use clvm_engine::api;
 use control::CallError;
 use service::{End, Ending, How, PidFile};
 
-/// Between two looks.
+/// The poll interval.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long the daemon may take for one: it waits for a node that is about to be let in.
+/// The timeout for one poll. The daemon delays its reply if the node is about to be admitted.
 const ANSWER: Duration = Duration::from_secs(25);
-/// How long quorum is waited for at most: with the last look, less than a daemon has for its start.
+/// The maximum wait for quorum. Together with the last poll, it stays below a daemon's start timeout.
 const START_MAX: Duration = Duration::from_secs(30);
 
 /// Runs while the volumes of plinthd are part of the cluster, for programs that look for clvmd. It locks nothing itself.
@@ -64,7 +64,7 @@ struct Lvmlockd {
     _adopt: Option<u8>,
 }
 
-/// Runs `clvmd`; gives its exit code.
+/// Runs `clvmd` and returns its exit code.
 pub fn clvmd(arguments: &[OsString]) -> i32 {
     let given: Clvmd = match crate::arguments::parse(arguments) {
         Ok(given) => given,
@@ -79,7 +79,7 @@ pub fn clvmd(arguments: &[OsString]) -> i32 {
     run(how, &tool::root().join("/run/clvmd.pid"), Duration::from_secs(given.timeout).min(START_MAX))
 }
 
-/// Runs `lvmlockd`; gives its exit code.
+/// Runs `lvmlockd` and returns its exit code.
 pub fn lvmlockd(arguments: &[OsString]) -> i32 {
     let given: Lvmlockd = match crate::arguments::parse(arguments) {
         Ok(given) => given,
@@ -114,7 +114,7 @@ fn is_together(root: &Root) -> Result<bool, CallError> {
     tool::ask(root, api::MEET, &(), ANSWER)
 }
 
-/// Until the volumes are part of the cluster.
+/// Waits until the volumes are part of the cluster.
 fn wait(root: &Root, patience: Duration) -> Result<()> {
     let began = Instant::now();
     loop {
@@ -127,12 +127,12 @@ fn wait(root: &Root, patience: Duration) -> Result<()> {
     }
 }
 
-/// Until they are not any more: why. A loss of quorum alone takes nothing from them.
+/// Blocks until the volumes are no longer part of the cluster, and returns the reason. Losing quorum alone does not count.
 fn watch(root: &Root) -> String {
     loop {
         std::thread::sleep(LOOK);
         match is_together(root) {
-            // One that is slow has its locks all the same.
+            // A slow daemon still holds its locks.
             Ok(true) | Err(CallError::TimedOut { .. }) => {}
             Ok(false) => return NO_CLUSTER.to_owned(),
             Err(e) => return e.to_string(),

@@ -1,8 +1,8 @@
-//! The one binary: every command under its own name (by `argv[0]`, see `plinth links`) or as the first argument.
+//! The multi-call binary. It selects a command by `argv[0]` (see `plinth links`) or by the first argument.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-// In the place of those of `std`, which panic where nobody reads or a disk is full: see [`tool::output`].
+// These shadow the `std` macros, which panic on a closed pipe or a full disk. See [`tool::output`].
 macro_rules! print {
     ($($text:tt)*) => { ::tool::output::print(format_args!($($text)*)) };
 }
@@ -28,18 +28,18 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::process::ExitCode;
 
-/// A command: its name, what it does in a line, and how it is run with its name and the arguments that follow it.
+/// A command: its name, its one-line summary, and its entry point, which receives the name and the arguments.
 struct Command {
     name: &'static str,
     about: &'static str,
-    /// Has a link of its own, as the tool that it stands for.
+    /// Whether it gets its own link, like the stock tool that it replaces.
     linked: bool,
     run: Run,
 }
 
 type Run = fn(&[OsString]) -> i32;
 
-/// A command that stands for a tool, and has a link of its own.
+/// A command that replaces a stock tool and has its own link.
 const fn tool(name: &'static str, about: &'static str, run: Run) -> Command {
     Command { name, about, linked: true, run }
 }
@@ -49,10 +49,11 @@ const fn own(name: &'static str, about: &'static str, run: Run) -> Command {
     Command { name, about, linked: false, run }
 }
 
-/// What `plinth lvs` is before one of the load balancer's words. Otherwise, and by its link, it is lvm2's `lvs`.
+/// The command that `plinth lvs` runs if a load balancer subcommand follows. Otherwise, and through its link, `lvs` is lvm2's
+/// command.
 const BALANCER: &str = "balancer";
 
-/// Every command that there is.
+/// All commands.
 static COMMANDS: &[Command] = &[
     tool("plinthd", "the node daemon: target, initiator, attached devices", node::main),
     own("status", "what the node does, and what is not as it should be", ask::status),
@@ -190,7 +191,7 @@ static COMMANDS: &[Command] = &[
         import::main,
     ),
     own("links", "makes a link for each command in a directory", links::main),
-    // For the node daemon and the demo alone, so that they have nothing to say about themselves.
+    // Internal helpers of the node daemon and the demo. An empty summary hides them from the help.
     own(attach::helper::COMMAND, "", attach::helper::main),
     own(demo::init::COMMAND, "", demo::init::main),
     own(clvm_backup::freeze::COMMAND, "", clvm_backup::freeze::main),

@@ -1,7 +1,8 @@
-//! Devices of the registry as block devices of the machine.
+//! Attaches devices from the registry as the host's block devices.
 //!
-//! A name is one of the registry, a file's path, or that of a remote disk: a file is opened for its attachment and goes from the registry with it.
-//! What an earlier daemon left attached, because it was in use, waits until its device is there again.
+//! A name is a registry name, a file path, or the name of a remote disk. A file is opened for its attachment, and leaves the
+//! registry when it is detached. If an earlier daemon left a device attached because it was in use, that attachment waits until
+//! its device reappears.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -19,37 +20,37 @@ use super::identity;
 use super::turns::Turns;
 use crate::node::context::names_of;
 
-/// How long what was not flushed is waited for when a file is closed.
+/// How long to wait for unflushed data when a file is closed.
 const PUT_AWAY_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a device that is gone may take over what it has.
+/// How long a removed device may take to finish its outstanding requests.
 const GONE_WAIT: Duration = Duration::from_secs(5);
 
-/// Why a device is not attached or detached.
+/// Why attaching or detaching a device failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The kernel's side of it.
+    /// An error in the kernel interface.
     #[error(transparent)]
     Kernel(#[from] AttachError),
-    /// It is attached already, in another way than is asked for.
+    /// The device is already attached with different options.
     #[error("{name} is attached {how} already, as {path}; `plinth detach {path}` comes first", path = path.display())]
     Otherwise {
-        /// The device.
+        /// The device's name.
         name: String,
-        /// In which way it is not as it is asked for.
+        /// How the existing attachment differs from the request.
         how: &'static str,
-        /// The block device.
+        /// The path of the block device.
         path: PathBuf,
     },
-    /// No device and no file has this name.
+    /// No device or file has this name.
     #[error("{name}: {why}; `plinth devices` lists what is there, and a file is named by its path")]
     NoDevice {
-        /// The name.
+        /// The requested name.
         name: String,
-        /// What is wrong with it.
+        /// Why the name could not be resolved.
         why: String,
     },
-    /// Another device came to the name of a file at the same time.
+    /// Another device was registered under the file's name concurrently.
     #[error("{0}: another device took this name just now")]
     Taken(String),
     /// The remote disk cannot be opened.
@@ -61,7 +62,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Somebody uses the device, or has it in another way.
+    /// Whether the device is in use, or attached with different options.
     pub fn is_busy(&self) -> bool {
         matches!(
             self,
@@ -72,33 +73,33 @@ impl Error {
         )
     }
 
-    /// There was nothing to detach.
+    /// Whether there was nothing to detach.
     pub fn is_not_attached(&self) -> bool {
         matches!(self, Error::Kernel(AttachError::NotAttached(_)))
     }
 }
 
-/// See the module.
+/// The node's attachments.
 #[derive(Debug)]
 pub struct Attached {
     started: Instant,
     registry: Arc<Registry>,
     attacher: Attacher,
     links: Links,
-    /// Devices that are being attached or detached, by their names in the registry: a flush may take a minute.
+    /// Per-device locks for attaching and detaching, keyed by registry name, because a flush may take a minute.
     turns: Turns,
-    /// Files that are in the registry for their attachment only.
+    /// Files that are in the registry only because they are attached.
     files: Mutex<BTreeSet<String>>,
-    /// Devices that the node itself should attach and could not, and why.
+    /// Devices that the node failed to attach automatically, with the reason.
     failed: Mutex<BTreeMap<String, String>>,
-    /// Devices that are gone for good while somebody uses what is attached of them.
+    /// Devices that were removed permanently while their block device is still in use.
     gone: Mutex<BTreeMap<String, Probe>>,
     /// The device and inode numbers that the path of each attached file had when it was opened.
     identities: Mutex<BTreeMap<String, (u64, u64)>>,
 }
 
 impl Attached {
-    /// Takes over what an earlier daemon left.
+    /// Takes over the attachments that an earlier daemon left.
     pub fn start(home: &Home, root: &Root, registry: Arc<Registry>) -> std::io::Result<Attached> {
         let attacher = Attacher::start(home, root)?;
         let attached = Attached {
@@ -114,7 +115,7 @@ impl Attached {
         };
         attached.keep_names();
         for left in attached.list().into_iter().filter(|a| a.waiting) {
-            // Disks of the initiator come with their session. A file has the name that it was opened by: its path, without links.
+            // Resume only files, which are named by their canonical path. The initiator's disks return with their session.
             if std::fs::canonicalize(&left.name).is_ok_and(|path| path == Path::new(&left.name)) {
                 attached.resume(&left);
             }
@@ -130,12 +131,11 @@ impl Attached {
         lock(&self.failed)
     }
 
-    /// Attaches the device called `name` for somebody who asks for just that: one that is attached already in another way is
-    /// refused.
+    /// Attaches the device `name` on an explicit request. Fails if it is already attached with different options.
     pub fn attach(&self, name: &str, options: Options) -> Result<Attachment, Error> {
         let _turn = self.turns.take(&self.key(name));
         if let Some(there) = self.find(name) {
-            // A file is opened as it was asked for; a disk may be read-only by itself.
+            // A file is opened in the requested mode, whereas a disk may be inherently read-only.
             let by_itself = !self.files().contains(&there.name)
                 && self.registry.get(&there.name).is_some_and(|device| device.features().read_only);
             refuse_other(&there, options, by_itself)?;
@@ -143,15 +143,15 @@ impl Attached {
         self.attach_now(name, options)
     }
 
-    /// The name of a device that those have in common who work on it.
+    /// The canonical name of a device, which is the key of its lock.
     fn key(&self, name: &str) -> String {
         let path = || std::fs::canonicalize(name).ok()?.to_str().map(str::to_owned);
         let known = names_of(&self.registry, name).into_iter().next();
         known.or_else(path).unwrap_or_else(|| name.to_owned())
     }
 
-    /// Attaches a disk that the node's configuration wants attached; one that is attached already stays as it is. What fails is
-    /// remembered until it works, or nobody wants it any more.
+    /// Attaches a disk that the node's configuration requires. An existing attachment is left unchanged. A failure is recorded
+    /// until an attach succeeds or the disk is no longer wanted.
     pub fn provide(&self, name: &str) -> Result<Attachment, Error> {
         self.attach_wanted(name, Options::default())
     }
@@ -186,34 +186,34 @@ impl Attached {
         }
     }
 
-    /// Gives a block device the names that its disk has in the registry.
+    /// Creates links to a block device for each of its disk's registry names.
     fn name(&self, a: &Attachment) {
-        // The path of a file may look like the name of a volume.
+        // Skip files, because a file's path could be mistaken for a volume's name.
         if self.files().contains(&a.name) {
             return;
         }
         self.links.set(&a.path, names_of(&self.registry, &a.name).iter().map(String::as_str));
     }
 
-    /// Brings the names of all block devices up to date: a disk has one for each way to it. Those that wait for their disk keep
-    /// what they have.
+    /// Updates the links of all block devices; a disk has one for each of its paths. Attachments that are waiting for their disk
+    /// keep their links.
     pub fn name_all(&self) {
         self.list().iter().filter(|a| !a.waiting).for_each(|a| self.name(a));
     }
 
-    /// Takes away the names of block devices that are not there any more.
+    /// Removes the links of block devices that no longer exist.
     fn keep_names(&self) {
         self.links.keep_only(&self.list().into_iter().map(|a| a.path).collect::<Vec<_>>());
     }
 
-    /// Names below /dev/disk that lead to this block device.
+    /// The links under /dev/disk that point to this block device.
     pub fn links(&self, device: &Path) -> Vec<PathBuf> {
         self.links.of(device)
     }
 
-    /// The device, and its name in the registry.
+    /// Finds or opens a device, and returns it with its registry name.
     fn device(&self, name: &str, options: Options) -> Result<(String, Arc<dyn BlockDevice>), Error> {
-        // By its first name: the same disk under two would be two block devices that know nothing of each other.
+        // Always use the first name. Otherwise, one disk could become two independent block devices.
         if let Some(name) = names_of(&self.registry, name).into_iter().next()
             && let Some(device) = self.registry.get(&name)
         {
@@ -246,7 +246,7 @@ impl Attached {
         Ok((name, device))
     }
 
-    /// Opens a remote disk for its attachment, as a file is.
+    /// Opens a remote disk for an attachment. Like a file, it is closed on detach.
     fn remote(&self, name: &str) -> Result<(String, Arc<dyn BlockDevice>), Error> {
         let device: Arc<dyn BlockDevice> = remote::open(name).map_err(Error::Remote)?;
         if self.registry.insert(name, Arc::clone(&device)).is_err() {
@@ -256,12 +256,12 @@ impl Attached {
         Ok((name.to_owned(), device))
     }
 
-    /// What was opened for an attachment is somebody else's from now on, and stays in the registry after it.
+    /// Transfers ownership of a device that was opened for an attachment, so that it stays in the registry after the detach.
     pub fn leave(&self, name: &str) {
         self.files().remove(name);
     }
 
-    /// A file that was opened for an attachment goes with it.
+    /// Closes and unregisters a file that was opened only for an attachment.
     fn forget(&self, name: &str) {
         lock(&self.identities).remove(name);
         let is_its = self.files().remove(name);
@@ -270,7 +270,7 @@ impl Attached {
         }
     }
 
-    /// What is attached, by the name of the device or the path of the block device.
+    /// Finds an attachment by device name or block device path.
     fn find(&self, name: &str) -> Option<Attachment> {
         let path = std::fs::canonicalize(name).unwrap_or_else(|_| name.into());
         let names = names_of(&self.registry, name);
@@ -280,17 +280,17 @@ impl Attached {
         self.list().into_iter().find(is_it)
     }
 
-    /// Detaches by the device's name or the block device's path. One that could not be attached is wanted no longer.
+    /// Detaches by device name or block device path. If the device had failed to attach, this clears that failure.
     pub fn detach(&self, name: &str, force: bool) -> Result<Attachment, Error> {
         let key = self.find(name).map_or_else(|| self.key(name), |found| found.name);
         let _turn = self.turns.take(&key);
-        // As it is now.
+        // Look it up again, now that the lock is held.
         let Some(found) = self.find(name) else {
             let names = names_of(&self.registry, name);
             self.failures().retain(|failed, _| failed != name && !names.contains(failed));
             return Err(AttachError::NotAttached(name.to_owned()).into());
         };
-        // One that is gone has no last flush.
+        // Force the detach of a removed device, because it cannot be flushed.
         let gone = lock(&self.gone).contains_key(&found.name) && self.in_use(&found.name).is_none();
         self.attacher.detach(&found.name, force || gone)?;
         lock(&self.gone).remove(&found.name);
@@ -300,7 +300,8 @@ impl Attached {
         Ok(found)
     }
 
-    /// Attaches again what waits for the device called `name`, or has lost it, as it was; none: nothing does.
+    /// Reconnects the attachment that is waiting for, or has lost, the device `name`, with its previous options. Returns `None`
+    /// if none was resumed.
     pub fn came(&self, name: &str) -> Option<Attachment> {
         self.name_all();
         if lock(&self.gone).remove(name).is_some()
@@ -312,7 +313,7 @@ impl Attached {
         self.resume(&left)
     }
 
-    /// Attaches again what was detached a moment ago.
+    /// Reattaches a device that was just detached.
     pub fn restore(&self, gone: &Attachment) {
         let options = Options { backend: Some(gone.backend), read_only: gone.read_only };
         if let Err(e) = self.attach_wanted(&gone.name, options) {
@@ -328,7 +329,7 @@ impl Attached {
             .ok()
     }
 
-    /// The device called `name` is gone for good: what is attached of it goes too, unless somebody uses it.
+    /// Handles the permanent removal of the device `name` by detaching it, unless it is in use.
     pub fn went(&self, name: &str) {
         self.failures().remove(name);
         if let Some(attachment) = self.list().into_iter().find(|a| a.name == name)
@@ -339,7 +340,7 @@ impl Attached {
         }
     }
 
-    /// The device called `old` is `new` from now on, and so is what is attached of it.
+    /// Renames the attachment after its device was renamed from `old` to `new`.
     pub fn renamed(&self, old: &str, new: &str) {
         let Some(there) = self.list().into_iter().find(|a| a.name == old) else { return };
         let _turns = (self.turns.take(old), self.turns.take(new));
@@ -357,22 +358,24 @@ impl Attached {
         lock(&self.identities).clone()
     }
 
-    /// Detaches by force what is attached of devices that are gone for good: nothing that the kernel still holds of them is
-    /// ever written. An error where some of it is left.
+    /// Force-detaches all attachments whose device was removed permanently, so that data still cached in the kernel is never
+    /// written. Fails if any remain.
     pub fn detach_lost(&self) -> Result<(), String> {
         let gone = |a: &Attachment| !a.waiting && self.registry.get(&a.name).is_none();
         self.force_all(&self.list().into_iter().filter(gone).collect::<Vec<_>>())
     }
 
-    /// The same for what waits for disks of the daemon before this one: in a cluster, others may have taken them over since.
+    /// Force-detaches the attachments that are waiting for the previous daemon's disks. In a cluster, other nodes may have taken
+    /// those disks over.
     pub fn detach_waiting(&self) -> Result<(), String> {
         self.force_all(&self.list().into_iter().filter(|a| a.waiting).collect::<Vec<_>>())
     }
 
-    /// [`Attached::stop`] where the next daemon will do that: what was written until now is not lost with it.
+    /// Like [`Attached::stop`], but syncs first. Use it if the next daemon will force-detach the remaining attachments, so that
+    /// no earlier write is lost.
     pub fn stop_for_good(&self, limit: Duration) {
         let began = Instant::now();
-        // All of them: a mount of another namespace cannot be seen.
+        // Sync all of them, because mounts in other namespaces are not visible.
         for a in self.list().into_iter().filter(|a| !a.waiting) {
             if let Err(e) = Attacher::sync(&a.path, (limit / 2).saturating_sub(began.elapsed())) {
                 tracing::error!("what was written to {} and not synced may be lost: {e}", a.path.display());
@@ -394,7 +397,7 @@ impl Attached {
                 Ok(_) => {
                     tracing::warn!("{} was detached by force: what uses it gets errors", a.path.display());
                 }
-                // Somebody else did it.
+                // It was detached concurrently.
                 Err(e) if e.is_not_attached() => {}
                 Err(e) => {
                     let text = format!("{} could not be detached: {e}", a.path.display());
@@ -406,12 +409,12 @@ impl Attached {
         left
     }
 
-    /// Flushes the devices behind `attached`; gives the names of those that did it within `limit`.
+    /// Flushes the devices behind `attached`, and returns the names of those that succeeded within `limit`.
     pub fn flush(&self, attached: &[Attachment], limit: Duration) -> Vec<String> {
         let (tell, told) = sync_channel(attached.len().max(1));
         for name in attached.iter().map(|a| a.name.clone()) {
             let (Some(device), tell) = (self.registry.get(&name), tell.clone()) else { continue };
-            // It ends with the answer, or with the device.
+            // The thread exits when the flush completes or the device goes away.
             let body = move || {
                 if Blocking::open(device).is_ok_and(|device| device.flush().is_ok()) {
                     let _ = tell.send(name);
@@ -427,7 +430,7 @@ impl Attached {
         std::iter::from_fn(|| told.recv_timeout(left()).ok()).collect()
     }
 
-    /// By whom the block device of `name` is used, as the end of a sentence.
+    /// Describes what is using the block device of `name`, as the end of a sentence.
     pub fn in_use(&self, name: &str) -> Option<String> {
         self.attacher.in_use(name)
     }
@@ -437,19 +440,20 @@ impl Attached {
         self.attacher.list()
     }
 
-    /// Devices that should be attached and are not, and why.
+    /// The devices that should be attached but are not, with the reason.
     pub fn failed(&self) -> Vec<(String, String)> {
         self.failures().clone().into_iter().collect()
     }
 
-    /// Detaches what nobody uses, and leaves the rest to the next daemon.
+    /// Detaches the unused devices, and leaves the rest to the next daemon.
     pub fn stop(&self, limit: Duration) {
         self.attacher.stop(limit);
         self.keep_names();
     }
 }
 
-/// Refuses to take a device that is attached in one way for what somebody asks for. `by_itself`: it can only be read.
+/// Fails if an existing attachment does not match the requested options. `by_itself` means that the device is inherently
+/// read-only.
 fn refuse_other(there: &Attachment, wanted: Options, by_itself: bool) -> Result<(), Error> {
     let how = match wanted.backend {
         Some(backend) if backend != there.backend => "by another backend",

@@ -26,7 +26,7 @@ fn failed(name: String, device: &str, failure: String) -> Probe {
     probe
 }
 
-/// The failure of an attachment whose device has left the registry.
+/// The health failure for an attachment whose device has left the registry.
 pub fn lost(attachment: &Attachment) -> Probe {
     let (path, name) = (attachment.path.display(), shown(&attachment.name));
     let failure =
@@ -44,7 +44,7 @@ fn replaced(path: &str) -> Probe {
     failed(format!("the attached file {name}"), path, failure)
 }
 
-/// Checks the paths of attached files until the daemon exits. It needs a thread of its own, because `stat` may hang.
+/// Checks the paths of attached files until the daemon exits. It needs its own thread, because `stat` may hang.
 pub fn watch(attached: &Weak<Attached>) {
     let mut failures: BTreeMap<String, Probe> = BTreeMap::new();
     while let Some(mut files) = attached.upgrade().map(|attached| attached.identities()) {

@@ -1,4 +1,4 @@
-//! Devices of the node as block devices of the machine, and the list of all devices.
+//! Attaches the node's devices as block devices of the host, and lists all devices.
 
 mod attached;
 mod identity;
@@ -24,13 +24,13 @@ use super::part::Part;
 use super::question::{Question, answer};
 use super::status::{DeviceView, Problems, Status};
 
-/// The part.
+/// The subsystem that manages attachments.
 pub struct Attachments;
 
 #[derive(Default)]
 struct Started(OnceLock<Arc<Attached>>);
 
-/// What is attached, for other parts; it is there before them.
+/// The node's attachments, for other subsystems. This subsystem starts before them.
 pub fn attached(context: &Context) -> Option<Arc<Attached>> {
     context.state::<Started>().0.get().cloned()
 }
@@ -83,7 +83,7 @@ impl Part for Attachments {
             std::thread::Builder::new()
                 .name("attach-health".into())
                 .spawn(move || identity::watch(&watched))?;
-            // Nobody else sets it.
+            // This cannot fail, because nothing else sets it.
             let _ = started.0.set(attached);
         }
         Ok(())
@@ -157,7 +157,8 @@ impl Part for Attachments {
     }
 }
 
-/// `/dev/VG/LV` for the `/dev/mapper/VG-LV` of one of the node's volumes, and the registry's spelling of a remote disk. Any other name stays.
+/// Returns the registry's spelling of a name: `/dev/VG/LV` for a volume's `/dev/mapper/VG-LV`, or a remote disk's registered
+/// name. Other names are unchanged.
 pub fn registered(context: &Context, name: String) -> String {
     if remote::is_name(&name) {
         return context.registry.names().into_iter().find(|own| remote::is_same(own, &name)).unwrap_or(name);
@@ -170,7 +171,7 @@ pub fn registered(context: &Context, name: String) -> String {
     context.registry.names().into_iter().find(is_it).unwrap_or(name)
 }
 
-/// The registry and the remote disks, with who uses what of it.
+/// Lists the registry's devices and the remote disks, with their users.
 fn devices(context: &Context, attached: &Attached) -> Vec<DeviceView> {
     let (registry, list) = (&context.registry, attached.list());
     let describe = |name: String, aliases: &[String], device: &dyn BlockDevice| {
@@ -190,7 +191,7 @@ fn devices(context: &Context, attached: &Attached) -> Vec<DeviceView> {
     };
     let view = |name: String| {
         let names = names_of(registry, &name);
-        // An alias is shown with its device.
+        // An alias is listed with its device, not separately.
         let (first, aliases) = names.split_first()?;
         if *first != name {
             return None;

@@ -1,23 +1,23 @@
-//! Who works on which device: one at a time, and nobody waits for what is done with another one.
+//! Per-device locks. Operations on one device are serialized, and never wait for operations on another.
 
 use std::collections::BTreeSet;
 use std::sync::{Condvar, Mutex, PoisonError};
 
 use base::lock;
 
-/// See the module.
+/// The set of locked device names.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     names: Mutex<BTreeSet<String>>,
     over: Condvar,
 }
 
-/// A turn; it ends when this is dropped.
+/// A device's lock, which is released on drop.
 #[derive(Debug)]
 pub(super) struct Turn<'t>(&'t Turns, String);
 
 impl Turns {
-    /// Waits for whoever works on that device.
+    /// Locks the device `name`, waiting if necessary.
     pub fn take(&self, name: &str) -> Turn<'_> {
         let is_taken = |names: &mut BTreeSet<String>| names.contains(name);
         let names = self.over.wait_while(lock(&self.names), is_taken);

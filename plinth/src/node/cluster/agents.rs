@@ -1,4 +1,5 @@
-//! Fence agents that are part of the daemon: `agent="..."` of a `fencedevice`. Other names are programs.
+//! The fence agents that are built into the daemon, selected by a `fencedevice`'s `agent="..."`. Any other name refers to an
+//! external program.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,14 +20,16 @@ use crate::node::membership::Membership;
 /// When `fence_scsi` is added to a running cluster, the time for all members to register before the first one reserves a disk.
 const REGISTRATION_WINDOW: Duration = Duration::from_secs(2);
 
-/// All of them: an arm for each. One runs on a thread of its own and may take as long as the request's limit.
+/// Returns the dispatcher for the built-in agents. Each call runs on its own thread, and may take as long as the request's
+/// timeout.
 pub fn built_in(context: &Arc<Context>) -> BuiltIn {
     let context = Arc::downgrade(context);
     let registered = Registered::default();
     Arc::new(move |run, _victim| {
         let context = context.upgrade()?;
         if run.verb == Verb::On && run.node == run.by.node {
-            // Its devices let this node in, before it may be used: its sessions with them are those of the new life.
+            // The node is being unfenced before it becomes usable, so its sessions with the fence devices belong to the new
+            // incarnation.
             context.state::<Membership>().begin(&run.by);
         }
         match run.parameters.get("agent").map(String::as_str) {
@@ -37,7 +40,7 @@ pub fn built_in(context: &Arc<Context>) -> BuiltIn {
     })
 }
 
-/// Runs `fence_scsi` with the disks of this node; none: it is about disks of the kernel, and a program's work.
+/// Runs `fence_scsi` on this node's disks. Returns `None` if the devices are kernel disks, which the external agent handles.
 fn reservations(context: &Context, run: &Run, registered: &Registered) -> Option<Result<(), NotFenced>> {
     let attached = attachments::attached(context);
     let name_of = |name: &str| {
@@ -60,7 +63,7 @@ fn reservations(context: &Context, run: &Run, registered: &Registered) -> Option
 }
 
 fn storage(root: &Root, run: &Run) -> Result<(), NotFenced> {
-    // Read each time: a key that was replaced counts at once.
+    // Read the key each time, so that a replaced key takes effect immediately.
     let key = read_key(root).map_err(|e| e.to_string())?;
     fence_plinth(run, &key)
 }

@@ -1,5 +1,5 @@
-//! The thread that does what follows from the node's standing in its cluster: it gives up what an evicted node had, and logs in
-//! again as another life.
+//! The thread that reacts to changes in the node's membership. After an eviction, it releases the node's sessions and disks, and
+//! logs in again as a new incarnation.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::thread::JoinHandle;
@@ -13,16 +13,16 @@ use crate::node::context::Context;
 use crate::node::initiator;
 use crate::node::membership::{Action, Membership};
 
-/// Until sessions that did not end are looked at again.
+/// The retry delay if sessions have not ended yet.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Ending the sessions and detaching their disks takes seconds; after this it is stuck.
+/// Ending the sessions and detaching their disks normally takes seconds. After this timeout, the release counts as stuck.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Default)]
 struct Thread(Mutex<Option<JoinHandle<()>>>);
 
-/// Starts it, where it does not run.
+/// Starts the thread unless it is already running.
 pub fn start(context: &Arc<Context>) -> std::io::Result<()> {
     let thread = context.state::<Thread>();
     let mut thread = lock(&thread.0);
@@ -46,7 +46,8 @@ fn work(membership: &Membership, context: &Weak<Context>) {
     }
 }
 
-/// The others may take over what this node had once it says that it gave it up: not before that is true.
+/// Releases the evicted incarnation's sessions and disks. The release is reported only once it is complete, because other nodes
+/// may then take over.
 fn give_up(membership: &Membership, context: &Context, life: &Life, pause: Duration) {
     tracing::warn!(
         "this node was evicted from its cluster: its iSCSI sessions end, and their disks are detached by force; file systems on \

@@ -1,14 +1,14 @@
-//! `agent="fence_scsi"`: nodes are kept from shared disks by SCSI-3 persistent reservations (SPC-4 5.12).
+//! `agent="fence_scsi"`: fences nodes from shared disks with SCSI-3 persistent reservations (SPC-4 5.12).
 //!
-//! Each node registers a key of its own with every disk, and one of them reserves it for writes of registrants. To fence a node
-//! is to take its key away, which also aborts what it had sent. The way to the disks are this node's own sessions: `on` takes
-//! all paths, since each is a registrant of its own, anything else the first that answers.
+//! Each node registers its own key with every disk, and one node reserves the disk so that only registrants can write. Fencing a
+//! node removes its key, which also aborts its outstanding commands. The agent reaches the disks through this node's own
+//! sessions. `on` uses all paths, because each path is a separate registrant. Other actions use the first path that responds.
 //!
 //! | parameter | meaning |
 //! |---|---|
-//! | `devices` | names of disks, by commas; none: all that this node has logged in to |
-//! | `key` | the node's key, hexadecimal; none: four digits of the MD5 of the cluster's name, then the node's id |
-//! | `aptpl` | `0`: registrations end when the target loses its power |
+//! | `devices` | comma-separated disk names; default: all disks that this node has logged in to |
+//! | `key` | the node's key in hex; default: four digits of the MD5 of the cluster name, followed by the node ID |
+//! | `aptpl` | `0`: registrations are lost if the target loses power |
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileTypeExt;
@@ -25,45 +25,45 @@ use initiator_scsi::cdb::{self, Cdb, REGISTRANTS_ONLY, Reserve};
 use initiator_scsi::{Key, Status};
 use md5::{Digest, Md5};
 
-/// How long one command may take.
+/// The timeout for one SCSI command.
 const COMMAND: Duration = Duration::from_secs(10);
-/// Times that a command is sent: again after a unit attention, and to a busy unit.
+/// The maximum number of attempts for a command. It is retried after a unit attention or a busy status.
 const TRIES: u32 = 20;
-/// Until the next try with a busy unit, and until disks that are not there are looked for again.
+/// The delay before retrying a busy LUN, and between searches for missing disks.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Bytes for keys: more than 500 registrations.
+/// The buffer size for READ KEYS, which holds more than 500 registrations.
 const KEYS_BYTES: u16 = 4096;
-/// Reservations that let registrants alone write: held by one of them (5), or by all (7).
+/// The reservation types that let only registrants write: held by one registrant (5) or by all (7).
 const KINDS: [u8; 2] = [REGISTRANTS_ONLY, 7];
 
-/// With what this node registered, and where.
+/// The key that this node registered, and the disks with which it registered.
 #[derive(Debug, Default)]
 pub struct Registered(Mutex<(Option<u64>, BTreeSet<String>)>);
 
-/// What the agent works with.
+/// The agent's dependencies.
 pub struct Agent<'a> {
-    /// The sessions.
+    /// The initiator, which owns the sessions.
     pub initiator: &'a Initiator,
-    /// What `on` did before.
+    /// The registrations made by earlier `on` actions.
     pub registered: &'a Registered,
-    /// The device's name in the registry, for any name of it.
+    /// Maps any name of a device to its registry name.
     pub name_of: &'a dyn Fn(&str) -> String,
-    /// Sessions of this node are still on their way.
+    /// Whether some of this node's sessions are still logging in.
     pub coming: &'a dyn Fn() -> bool,
     /// How long `on` waits between registering and reserving. A reservation fails the writes of members that have not registered yet.
     pub reserve_delay: Duration,
 }
 
-/// Why a unit did not do something.
+/// Why an operation on a LUN failed.
 #[derive(Debug)]
 enum UnitError {
-    /// Another path may do.
+    /// The path failed; another path may work.
     Path(String),
-    /// It says no.
+    /// The LUN rejected the operation.
     Unit(String),
-    /// It does not know reservations.
+    /// The LUN does not support persistent reservations.
     Unsupported(String),
-    /// This node was fenced there.
+    /// This node has been fenced from the LUN.
     Refused(String),
 }
 
@@ -78,7 +78,7 @@ impl From<UnitError> for NotFenced {
     }
 }
 
-/// The key of a node that is given none.
+/// The key for a node that has none configured.
 fn default_key(cluster: &str, node: NodeId) -> Result<u64, String> {
     let hash = Md5::digest(cluster.as_bytes());
     let id = u16::try_from(node.0)
@@ -97,7 +97,7 @@ fn key_of(cluster: &str, node: NodeId, given: Option<&String>) -> Result<u64, St
 }
 
 impl Agent<'_> {
-    /// Does what `run` asks for.
+    /// Performs the action that `run` requests.
     pub fn run(&self, run: &Run) -> Result<(), NotFenced> {
         let key = key_of(&run.by.cluster, run.node, run.parameters.get("key"))?;
         if run.verb == Verb::On {
@@ -131,7 +131,7 @@ impl Agent<'_> {
         names.split([',', ' ']).filter(|name| !name.is_empty()).collect()
     }
 
-    /// The disks that are meant, and names of those that are not there.
+    /// Returns the selected disks, and the names of those that are missing.
     fn find(&self, run: &Run) -> Result<(Vec<DiskView>, Vec<String>), String> {
         let all = self.initiator.disks().map_err(|e| e.to_string())?;
         let names = Self::named(run);
@@ -154,7 +154,7 @@ impl Agent<'_> {
         Ok((found, missing))
     }
 
-    /// Registers with every disk. Those of sessions that are on their way are waited for.
+    /// Registers with every disk, after waiting for sessions that are still logging in.
     fn register_all(&self, run: &Run, key: u64) -> Result<(), NotFenced> {
         let end = Instant::now() + run.limit / 2;
         let named = !Self::named(run).is_empty();
@@ -189,7 +189,7 @@ impl Agent<'_> {
         Ok(())
     }
 
-    /// Registers through all paths that work.
+    /// Registers through all working paths.
     fn register(&self, disk: &DiskView, key: u64, aptpl: bool) -> Result<(), UnitError> {
         let mut last = UnitError::Path(format!("{}: no path works", disk.device));
         let mut done = false;
@@ -212,7 +212,7 @@ impl Agent<'_> {
         Ok(())
     }
 
-    /// Does something with each disk, by the first path that answers.
+    /// Runs `act` on each disk, through the first path that responds.
     fn each(
         &self,
         run: &Run,
@@ -250,7 +250,7 @@ impl Agent<'_> {
     }
 }
 
-/// Whether `devices` names disks of the kernel alone, which Debian's agent of the same name is for.
+/// Whether `devices` names only kernel disks, which Debian's agent of the same name handles.
 pub fn is_for_the_kernel(run: &Run, is_ours: impl Fn(&str) -> bool) -> bool {
     let is_block = |name: &str| std::fs::metadata(name).is_ok_and(|m| m.file_type().is_block_device());
     let names = Agent::named(run);
@@ -263,7 +263,7 @@ impl Registered {
     }
 }
 
-/// A disk on one path.
+/// A disk, accessed through one path.
 struct Unit<'a> {
     initiator: &'a Initiator,
     name: String,
@@ -306,7 +306,7 @@ impl Unit<'_> {
     fn keys(&self) -> Result<Vec<u64>, UnitError> {
         let answer = self.send(cdb::read_keys(KEYS_BYTES), &[], KEYS_BYTES)?;
         let (keys, all) = answers::keys(&answer.data).ok_or_else(|| self.short())?;
-        // One that is not seen would count as removed.
+        // Reject a truncated list, because a key that is cut off would appear to have been removed.
         if all > answer.data.len() {
             return Err(UnitError::Unit(format!(
                 "{}: it has more registrations than can be read",
@@ -339,11 +339,11 @@ impl Unit<'_> {
         self.is_registered(key)
     }
 
-    /// Sees to it that there is a reservation.
+    /// Ensures that a reservation exists.
     fn hold(&self, own: u64) -> Result<(), UnitError> {
         if self.reservation()?.is_none()
             && let Err(e) = self.reserve(Reserve::Reserve, own, 0, false)
-            // Somebody else was first.
+            // The failure is harmless if another node reserved the disk first.
             && self.reservation()?.is_none()
         {
             return Err(e);
@@ -367,7 +367,7 @@ impl Unit<'_> {
         )))
     }
 
-    /// Whether this node could fence somebody there.
+    /// Checks that this node could fence another node from the disk.
     fn check(&self, own: u64) -> Result<(), UnitError> {
         // A status request must not evict this node, which a refusal would do.
         self.is_registered(own).map_err(|error| match error {
@@ -409,9 +409,10 @@ impl Unit<'_> {
         }
     }
 
-    /// Takes away `victim`, and ends what it had sent.
+    /// Removes the key `victim` and aborts its outstanding commands.
     fn preempt(&self, own: u64, victim: u64) -> Result<(), UnitError> {
-        // Who was fenced leaves somebody behind who is registered. Where nobody is, the target has forgotten them all.
+        // If this node had been fenced, the fencing node would still be registered. An empty list means that the target lost all
+        // registrations.
         if self.was_registered && self.keys()?.is_empty() {
             tracing::warn!(
                 "fence_scsi: {}: all registrations are lost; this node registers again",

@@ -1,4 +1,4 @@
-//! The cluster's metrics, as this node sees it; nothing while it is in none.
+//! The cluster metrics from this node's point of view. There are none while it is not in a cluster.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use prometheus_client::registry::Unit;
 
 use crate::node::metrics::Labels;
 
-/// What is asked on the cluster's thread.
+/// A snapshot of the values, taken on the cluster thread.
 pub struct Figures {
     cluster: Cluster,
     counts: Counts,
@@ -18,12 +18,12 @@ pub struct Figures {
     waiting: usize,
     foreign: u64,
     handshakes: u64,
-    /// For each peer: its name, whether there is a link, bytes that wait, datagrams that were repeated.
+    /// For each peer: its name, whether the link is up, the queued bytes, and the number of retransmitted datagrams.
     links: Vec<(String, bool, usize, u64)>,
 }
 
 impl Figures {
-    /// Gathers them.
+    /// Takes the snapshot.
     pub fn of(node: &mut Node, report: &Report, cx: &mut Cx<'_>) -> Figures {
         let name = |id| node.conf().node(id).map_or_else(|| format!("Node{id}"), |n| n.name.clone());
         let links = node.links();
@@ -41,7 +41,7 @@ impl Figures {
     }
 }
 
-/// A metric with a unit of its own, or none, and what it has values for.
+/// A gauge, with an optional unit and a value for each label set.
 struct Metric {
     name: &'static str,
     help: &'static str,
@@ -61,7 +61,7 @@ fn flag(is: bool) -> f64 {
     f64::from(u8::from(is))
 }
 
-/// Counters would need more than 2^53 to lose anything.
+/// Builds the gauges. The casts to `f64` lose precision only above 2^53.
 fn gauges(f: &Figures) -> Vec<Metric> {
     let (c, q) = (&f.cluster, &f.cluster.quorum);
     let votes = [("expected", q.expected), ("total", q.total), ("needed", q.quorum)];
@@ -117,7 +117,7 @@ fn gauges(f: &Figures) -> Vec<Metric> {
     ]
 }
 
-/// Name, help, and what it has counted.
+/// A counter's name, help text and values.
 type Counter = (&'static str, &'static str, Vec<(Labels, u64)>);
 
 fn counters(f: &Figures) -> Vec<Counter> {
@@ -138,7 +138,7 @@ fn counters(f: &Figures) -> Vec<Counter> {
     ]
 }
 
-/// Writes all of them.
+/// Encodes all cluster metrics.
 pub fn encode(figures: &Figures, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
     for Metric { name, help, unit, rows } in gauges(figures) {
         let mut metric = encoder.encode_descriptor(name, help, unit.as_ref(), MetricType::Gauge)?;
