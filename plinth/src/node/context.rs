@@ -1,4 +1,4 @@
-//! What the parts of the node have in common. It is made before them and outlives them.
+//! The state that the node's subsystems share. It is created before them and outlives them.
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
@@ -9,39 +9,39 @@ use base::{Root, lock};
 use block::{BlockDevice, Registry};
 use reactor::Home;
 
-/// What the command line says to parts.
+/// The command-line settings for the subsystems.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
-    /// Where clusters are served; none: their port at all addresses.
+    /// The witness's listen address. `None` means its default port on all addresses.
     pub witness: Option<SocketAddr>,
-    /// Where the page is served; none: nowhere.
+    /// The web UI's listen address. `None` disables the web UI.
     pub web: Option<SocketAddr>,
-    /// Where pages of other machines are; none: their port at all addresses.
+    /// The address for exchanging status with other hosts' web UIs. `None` means the default port on all addresses.
     pub web_peers: Option<SocketAddr>,
     /// The target's driver options.
     pub iscsi: String,
-    /// The target's threads.
+    /// The number of target threads.
     pub threads: usize,
 }
 
-/// See the module.
+/// The shared context of the node daemon.
 pub struct Context {
-    /// Stands for `/` in every path of configuration and state.
+    /// Replaces `/` in every configuration and state path.
     pub root: Root,
-    /// What the command line says.
+    /// The command-line settings.
     pub settings: Settings,
-    /// The thread of the initiator and of attached devices.
+    /// The reactor that the initiator and the attached devices share.
     pub home: Home,
-    /// Devices by name: who makes one puts it there, who needs one takes it by name.
+    /// The device registry. Providers insert their devices, and users look them up by name.
     pub registry: Arc<Registry>,
-    /// Why a part that should run does not.
+    /// For each subsystem that should be running but is not, the reason.
     stopped: Mutex<Vec<(&'static str, String)>>,
-    /// What parts keep, and offer each other.
+    /// The subsystems' private and shared state, by type.
     states: Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>,
 }
 
 impl Context {
-    /// Starts the thread; nothing else runs yet.
+    /// Creates the context and starts its reactor. Nothing else is running yet.
     pub fn new(root: Root, settings: Settings) -> std::io::Result<Context> {
         Ok(Context {
             root,
@@ -53,38 +53,38 @@ impl Context {
         })
     }
 
-    /// The node's only `T`, which is made when somebody asks for it first. A part keeps its state in one, and offers others what
-    /// they may ask of it as a public type with few methods.
+    /// Returns the node's single `T`, creating it on first use. A subsystem keeps its state in such a value, and exposes its
+    /// interface to others as a public type with a few methods.
     pub fn state<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
         let mut states = lock(&self.states);
         let state = states.entry(TypeId::of::<T>()).or_insert_with(|| Arc::new(T::default()));
-        // It is what its key says.
+        // The downcast cannot fail, because the entry is keyed by its type.
         Arc::clone(state).downcast().unwrap_or_default()
     }
 
-    /// Remembers why the part called `name` does not run.
+    /// Records why the subsystem `name` is not running.
     pub fn set_stopped(&self, name: &'static str, why: String) {
         let mut stopped = lock(&self.stopped);
         stopped.retain(|(other, _)| *other != name);
         stopped.push((name, why));
     }
 
-    /// The part called `name` runs.
+    /// Records that the subsystem `name` is running.
     pub fn set_running(&self, name: &'static str) {
         lock(&self.stopped).retain(|(other, _)| *other != name);
     }
 
-    /// Parts that should run and do not, and why.
+    /// The subsystems that should be running but are not, with the reason.
     pub fn stopped(&self) -> Vec<(&'static str, String)> {
         lock(&self.stopped).clone()
     }
 }
 
-/// All names of the device called `name`, the one that it is known by first: a disk has an alias for each path.
+/// All names of the device `name`, starting with its canonical name. A disk has an alias for each path.
 pub fn names_of(registry: &Registry, name: &str) -> Vec<String> {
     let place = |device: &Arc<dyn BlockDevice>| Arc::as_ptr(device).cast::<()>();
     let Some(wanted) = registry.get(name).map(|d| place(&d)) else { return Vec::new() };
-    // Names by id stand before names by path.
+    // The registry lists by-id names before by-path names.
     let mut names = registry.names();
     names.retain(|n| registry.get(n).is_some_and(|d| place(&d) == wanted));
     names

@@ -1,4 +1,4 @@
-//! Who answers at the control socket.
+//! The request handler of the control socket.
 
 use std::sync::Weak;
 
@@ -8,11 +8,11 @@ use serde_json::Value;
 use super::parts::Parts;
 use super::question::Question;
 
-/// Answers for a node, as long as that is there.
+/// Dispatches requests to the node's subsystems while they exist.
 pub struct Control(pub Weak<Parts>);
 
 impl Control {
-    /// `looks_on`: who asks may change nothing, and see no data.
+    /// Handles a request. `looks_on` marks a read-only client, which may neither change anything nor read data.
     pub fn answer(
         &self,
         (peer, looks_on): (Peer, bool),

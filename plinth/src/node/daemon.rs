@@ -1,4 +1,4 @@
-//! The daemon: the parts of the node, and who may ask it.
+//! The daemon: the node's subsystems and the sockets that serve requests.
 
 use std::net::SocketAddr;
 use std::os::unix::net::UnixListener;
@@ -17,37 +17,37 @@ use super::control::Control;
 use super::parts::Parts;
 use super::view;
 
-/// Where the process id is, below the root.
+/// The path of the PID file, relative to the root.
 const PID_FILE: &str = "/run/plinth/plinthd.pid";
 
-/// How a node is started.
+/// The options for starting a node.
 #[derive(Debug, Default)]
 pub struct Setup {
-    /// Stands for `/` in every path of configuration and state.
+    /// Replaces `/` in every configuration and state path.
     pub root: Root,
-    /// The engines; none: those that have a configuration.
+    /// The engines to run. `None` selects those that have a configuration.
     pub engines: Option<Vec<String>>,
-    /// Another pid file than the usual one.
+    /// Overrides the default PID file.
     pub pid_file: Option<PathBuf>,
-    /// Where metrics are served.
+    /// The listen address for metrics.
     pub metrics: Option<SocketAddr>,
-    /// Who may look at its state; none: the usual group.
+    /// The group with read-only access. `None` selects the default group.
     pub view_group: Option<String>,
-    /// What parts are told.
+    /// The settings for the subsystems.
     pub settings: Settings,
 }
 
-/// A daemon that runs.
+/// A running daemon.
 pub struct Daemon {
-    /// What it is made of.
+    /// The daemon's subsystems.
     pub parts: Arc<Parts>,
-    /// The control socket, and that of those who may look on.
+    /// The control socket and the read-only socket.
     servers: Vec<Server>,
     pid_file: PidFile,
 }
 
 impl Daemon {
-    /// Starts everything. `listener` is the control socket where a supervisor made it.
+    /// Starts the daemon. `listener` is the control socket if a supervisor created it.
     pub fn start(setup: Setup, listener: Option<UnixListener>) -> Result<Daemon> {
         let Setup { root, engines, pid_file, metrics, view_group, settings } = setup;
         let pid_file = PidFile::take(&pid_file.unwrap_or_else(|| root.join(PID_FILE)))?;
@@ -68,7 +68,8 @@ impl Daemon {
         Ok(Daemon { parts, servers, pid_file })
     }
 
-    /// Hands its services over, which have limits of their own; then ends it within `limit`, or says what it still waited for.
+    /// Hands over the services, which have their own timeouts, and then stops the daemon within `limit`. On a timeout, the error
+    /// names what it was waiting for.
     pub fn stop(self, limit: Duration) -> Result<()> {
         let Daemon { parts, servers, pid_file } = self;
         parts.hand_over();

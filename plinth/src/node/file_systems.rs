@@ -21,13 +21,13 @@ use super::question::{Question, answer, done};
 use super::status::{Problems, Status};
 use super::{attachments, locks};
 
-/// The part.
+/// The subsystem that serves GFS2 mounts.
 pub struct FileSystems;
 
 struct Around<'a>(&'a Arc<Context>);
 
 impl Surroundings for Around<'_> {
-    /// A device that is attached is used itself, not through the kernel.
+    /// Resolves an attached device to its registry device, so that I/O bypasses the kernel.
     fn device(&self, name: &str) -> Option<(String, Arc<dyn BlockDevice>)> {
         let (registry, real) = (&self.0.registry, std::fs::canonicalize(name).ok());
         let attached = attachments::attached(self.0).map(|attached| attached.list()).unwrap_or_default();

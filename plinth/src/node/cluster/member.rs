@@ -1,4 +1,4 @@
-//! The cluster's engine of this node, and what the control socket is asked about it (ha_node::api).
+//! Runs this node's cluster engine, and serves its control socket requests (ha_node::api).
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -22,45 +22,45 @@ use crate::node::{attachments, initiator};
 /// How long the status waits for the cluster thread.
 const OUTAGES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a question may wait for the cluster's thread.
+/// How long a request may wait for the cluster thread.
 const ANSWER: Duration = Duration::from_secs(10);
-/// How long leaving may take: the others agree first, twice where it is for good.
+/// The timeout for leaving. The other nodes must agree first, and must do so twice if the node leaves permanently.
 const LEAVE: Duration = Duration::from_secs(20);
-/// How long a node that is asked to leave waits for the next master of the quorum disk.
+/// How long a leaving node waits for the quorum disk to get a new master.
 const GIVE_WAY: Duration = Duration::from_secs(10);
-/// How long all members may take to agree on a cluster.conf, and to write it.
+/// The timeout for all members to agree on a cluster.conf and write it.
 const CONFIGURE: Duration = Duration::from_secs(45);
-/// A drill asks devices one after the other, each for a minute at most.
+/// The timeout for a fence drill, which tests the devices one at a time, each for up to a minute.
 const DRILL: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
 enum State {
-    /// It was not started.
+    /// The engine has not been started.
     #[default]
     Never,
     Running(Arc<Engine>),
-    /// Somebody wanted it to leave: only `cluster.join` brings it back.
+    /// The node was told to leave. Only `cluster.join` brings it back.
     Left,
 }
 
-/// What a node is to its cluster.
+/// A node's membership status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Seat {
-    /// It is in none.
+    /// The node is not in a cluster.
     Out,
-    /// Its side may not go on, in words that begin with "no quorum".
+    /// The node's partition has no quorum. The explanation starts with "no quorum".
     NoQuorum(String),
-    /// There is quorum, and it is not let in yet: a fencing, or its own unfencing, is not over.
+    /// The cluster has quorum, but has not admitted the node yet, because a fencing or its own unfencing is pending.
     Waits,
-    /// It is a member of a quorate view.
+    /// The node is a member of a quorate view.
     In,
 }
 
-/// See the module.
+/// The owner of this node's cluster engine.
 #[derive(Default)]
 pub struct Member(Mutex<State>);
 
-/// Follows what the node is to its cluster.
+/// Returns a watcher that forwards eviction, unfencing and leave events to `membership`.
 fn watcher(membership: Arc<Membership>) -> Watcher {
     Box::new(move |node: &mut Node, _: &mut Cx<'_>, event: &Event| match event {
         Event::Evicted { why } => membership.end(node.life(), why),
@@ -79,7 +79,7 @@ fn attached_as(context: &Arc<Context>) -> AttachedAs {
     })
 }
 
-/// If in doubt, the answer is yes.
+/// Returns a check for whether this node has iSCSI sessions. If in doubt, it returns true.
 fn uses_iscsi(context: &Arc<Context>) -> Arc<dyn Fn() -> bool + Send + Sync> {
     let context = Arc::downgrade(context);
     Arc::new(move || {
@@ -90,7 +90,7 @@ fn uses_iscsi(context: &Arc<Context>) -> Arc<dyn Fn() -> bool + Send + Sync> {
     })
 }
 
-/// By value, as `map_err` gives it.
+/// Takes its argument by value, so that it can be passed to `map_err`.
 #[allow(clippy::needless_pass_by_value)]
 fn refused(why: impl ToString) -> Failure {
     Failure::new("refused", why.to_string())
@@ -108,12 +108,12 @@ impl Member {
         lock(&self.0)
     }
 
-    /// Whether it runs.
+    /// Whether the engine is running.
     pub fn is_running(&self) -> bool {
         matches!(&*self.state(), State::Running(engine) if engine.is_running())
     }
 
-    /// Starts it, unless it runs or somebody wanted it to leave.
+    /// Starts the engine, unless it is running or the node was told to leave.
     pub fn start(&self, context: &Arc<Context>) -> Result<(), String> {
         let mut state = self.state();
         let idle = match &*state {
@@ -132,7 +132,7 @@ impl Member {
                 uses_iscsi: uses_iscsi(context),
             };
             let engine = Engine::start(&context.root, around).map_err(|e| e.to_string())?;
-            // Before any session: the first ones may lead to the quorum disk.
+            // Set the incarnation before any session logs in, because the first sessions may lead to the quorum disk.
             match engine.life() {
                 Some(life) => membership.begin(&life),
                 None => tracing::error!(
@@ -144,7 +144,7 @@ impl Member {
         Ok(())
     }
 
-    /// What keeps this node, or others, out of its cluster, and is to be mended here.
+    /// Problems that keep this node or others out of the cluster, and that must be fixed on this node.
     pub fn problems(&self) -> Vec<String> {
         self.engine().map(|engine| engine.problems()).unwrap_or_default()
     }
@@ -173,25 +173,25 @@ impl Member {
             }));
             lines
         };
-        // `problems` reports a thread that does not answer.
+        // `problems` reports an unresponsive cluster thread.
         self.engine().ok().and_then(|engine| engine.ask(OUTAGES_TIMEOUT, outages).ok()).unwrap_or_default()
     }
 
-    /// A target refuses this node: it was fenced.
+    /// Tells the cluster that a target rejects this node, which means that it was fenced.
     pub fn refused(&self) {
         if let Err(e) = self.ask(|node, _, cx| node.refused(cx)) {
             tracing::error!("the cluster does not hear that the storage refuses this node: {e}");
         }
     }
 
-    /// Nothing is left of what this node had before it was evicted.
+    /// Tells the cluster that this node has released everything that it held before its eviction.
     pub fn gave_up(&self) {
         if let Err(e) = self.ask(|node, _, cx| node.gave_up(cx)) {
             tracing::error!("this node does not join its cluster again: {e}");
         }
     }
 
-    /// The engine, while this node is in a cluster.
+    /// Returns the engine, or an error if this node is not in a cluster.
     pub fn engine(&self) -> Result<Arc<Engine>, Failure> {
         match &*self.state() {
             State::Running(engine) => Ok(Arc::clone(engine)),
@@ -208,7 +208,7 @@ impl Member {
         joined.map_err(|why| why.to_string())
     }
 
-    /// See [`Seat`].
+    /// The node's current [`Seat`].
     pub fn seat(&self) -> Seat {
         match self.ask(|node, report, _| report.cluster(node)) {
             Err(failure) if failure.kind == NOT_JOINED => Seat::Out,
@@ -221,12 +221,12 @@ impl Member {
         }
     }
 
-    /// The text of its cluster.conf.
+    /// The text of the active cluster.conf.
     pub fn configuration(&self) -> Option<String> {
         self.ask(|node, _, _| node.text().to_owned()).ok()
     }
 
-    /// The nodes of its view.
+    /// The members of the current view.
     pub fn members(&self) -> Vec<NodeId> {
         let nodes = self.ask(|node, report, _| report.cluster(node).nodes).unwrap_or_default();
         nodes.iter().filter(|node| node.standing == Standing::Member).map(|node| node.id).collect()
@@ -240,7 +240,7 @@ impl Member {
         self.start(context).map_err(refused)
     }
 
-    /// Its services move first; with `force` they are stopped as the node goes.
+    /// Leaves the cluster after moving the node's services away. With `force`, they are stopped as the node leaves.
     fn leave(&self, context: &Context, wish: Leave) -> Result<(), Failure> {
         let Some(runner) = context.state::<ha_runner::Slot>().get().filter(|_| !wish.force).cloned() else {
             return self.go(context, wish);
@@ -262,14 +262,14 @@ impl Member {
         Ok(())
     }
 
-    /// See [`Engine::give_way`].
+    /// Hands over the role of quorum disk master; see [`Engine::give_way`].
     pub fn give_way(&self, limit: Duration) {
         if self.engine().is_ok_and(|engine| !engine.give_way(limit)) {
             tracing::warn!("qdiskd: no other master yet; nodes that need the disk's votes wait for one");
         }
     }
 
-    /// At the end of the daemon.
+    /// Leaves the cluster when the daemon shuts down.
     pub fn stop(&self, limit: Duration) {
         if let Ok(engine) = self.engine()
             && let Err(e) = engine.leave(limit)
@@ -285,12 +285,12 @@ impl Member {
         self.engine()?.ask(ANSWER, f).map_err(gone)
     }
 
-    /// For the metrics; nothing while this node is in no cluster.
+    /// A snapshot for the metrics, or `None` if this node is not in a cluster.
     pub fn figures(&self) -> Option<Figures> {
         self.ask(Figures::of).ok()
     }
 
-    /// Does something about a node that is named.
+    /// Looks up the named node, and runs `f` for it on the cluster thread.
     fn about<T: Send + 'static>(
         &self,
         whom: Whom,
@@ -302,7 +302,7 @@ impl Member {
         })?
     }
 
-    /// Makes all members go by another cluster.conf.
+    /// Switches all members to a new cluster.conf.
     fn configure(
         &self,
         change: impl FnOnce(&Node) -> Result<String, Objection> + Send + 'static,
@@ -311,7 +311,7 @@ impl Member {
         result.map(Configured::from).map_err(|why| Failure::new(why.kind(), why.to_string()))
     }
 
-    /// Answers `cluster.*` and `fence.*`.
+    /// Handles `cluster.*` and `fence.*` requests.
     pub fn answer(&self, context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
         let ok = |()| done();
         match question.op {

@@ -1,4 +1,4 @@
-//! The node's part in a cluster.
+//! The node's cluster membership.
 
 mod agents;
 mod eviction;
@@ -27,10 +27,10 @@ use super::status::{Problems, Status};
 use member::Member;
 pub use member::Seat;
 
-/// The part.
+/// The subsystem that runs the cluster engine.
 pub struct Cluster;
 
-/// The quorum disk, which may be a LUN: its master gives way before the node's sessions end.
+/// The quorum disk subsystem. The disk may be a LUN, so its master resigns before the node's sessions end.
 pub struct QuorumDisk;
 
 impl Part for QuorumDisk {
@@ -51,27 +51,27 @@ impl Part for QuorumDisk {
     }
 }
 
-/// Makes this node a member of a group of its cluster; an error while it is in none.
+/// Joins a cluster group. Fails if this node is not in a cluster.
 pub fn join(context: &Context, group: &str) -> Result<Group, String> {
     context.state::<Member>().join_group(group)
 }
 
-/// The cluster's engine, while this node is in one.
+/// Returns the cluster engine, or an error if this node is not in a cluster.
 pub fn engine(context: &Context) -> Result<Arc<ha_engine::Engine>, Failure> {
     context.state::<Member>().engine()
 }
 
-/// What this node is to its cluster at this moment.
+/// This node's current membership status.
 pub fn seat(context: &Context) -> Seat {
     context.state::<Member>().seat()
 }
 
-/// The nodes that it is together with, itself among them; none while it is in no cluster.
+/// The current members, including this node. Empty if it is not in a cluster.
 pub fn members(context: &Context) -> Vec<NodeId> {
     context.state::<Member>().members()
 }
 
-/// The text of the cluster.conf that this node goes by, or is going to.
+/// The text of the cluster.conf that this node uses, or will use when it joins.
 pub fn configuration(context: &Context) -> Option<String> {
     let of_file = || ha_conf::text(&std::fs::read(context.root.join(CONFIGURATION)).ok()?).ok();
     context.state::<Member>().configuration().or_else(of_file)
@@ -85,7 +85,7 @@ impl Part for Cluster {
     fn configuration(&self) -> Option<Configuration> {
         Some(Configuration {
             about: "The node's part in a cluster",
-            // Without a key it does not run, and says so.
+            // The key is not checked here. Without one, the engine fails to start and reports why.
             is_there: is_configured,
             advice: format!("write {CONFIGURATION}, and make {KEY} (`plinth keygen`)"),
         })
@@ -137,7 +137,7 @@ impl Part for Cluster {
     }
 
     fn metrics(&self, context: &Context, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        // Where the cluster's thread does not answer, there is nothing to tell.
+        // If the cluster thread does not respond, report no metrics.
         let figures = context.state::<Member>().figures();
         figures.map_or(Ok(()), |figures| figures::encode(&figures, &mut encoder))
     }
@@ -146,7 +146,7 @@ impl Part for Cluster {
         context.state::<Membership>().stop();
     }
 
-    /// Who used it has ended.
+    /// Leaves the cluster. The subsystems that use it have already stopped.
     fn stop(&self, context: &Context, limit: Duration) {
         context.state::<Member>().stop(limit);
     }

@@ -1,11 +1,11 @@
-//! What a start would refuse is refused when it is configured: otherwise a typing mistake takes a running target down.
+//! Rejects invalid target and LUN parameters at configuration time. Otherwise, a typo would take a running target down.
 
 use ha_conf::rm::{self, Operation};
 use ha_manager::agent::Call;
 
 use super::{TARGET, UNIT, parameters};
 
-/// The starts of all targets and units, as far as the file decides on them.
+/// The start calls of all targets and LUNs, as far as the file determines them.
 fn starts(text: &str) -> Vec<Call> {
     let Ok(rm::Reading { rm, .. }) = rm::read(text) else { return Vec::new() };
     let ours = rm.resources.iter().filter(|resource| [TARGET, UNIT].contains(&resource.agent.as_str()));
@@ -25,7 +25,7 @@ fn starts(text: &str) -> Vec<Call> {
     ours.map(start).collect()
 }
 
-/// Of what `new` changes: an older mistake keeps nobody from mending others.
+/// Validates only the resources that `new` changes, so that an existing mistake does not block other fixes.
 pub fn check(old: &str, new: &str) -> Result<(), String> {
     let before = starts(old);
     starts(new).iter().filter(|call| !before.contains(call)).try_for_each(|call| {

@@ -1,4 +1,4 @@
-//! What cluster.conf says of targets: which there are, and the units that each has to have.
+//! The targets that cluster.conf defines, and the LUNs that each must have.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -11,11 +11,11 @@ use super::{TARGET, UNIT};
 use crate::node::cluster;
 use crate::node::context::Context;
 
-/// Targets by their names in small letters, with the numbers of their units.
+/// Maps each target's lowercase name to its LUN numbers.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Configured(BTreeMap<String, BTreeSet<u64>>);
 
-/// The last text that was in order, and what it says.
+/// The last valid cluster.conf text, and the targets that it defines.
 #[derive(Default)]
 struct Last(Mutex<(String, Arc<Configured>)>);
 
@@ -37,18 +37,18 @@ impl Configured {
         Configured(all)
     }
 
-    /// The units without which nobody logs in to a target; none: there is no such target.
+    /// The LUNs that a target needs before it accepts logins, or `None` if there is no such target.
     pub fn units(&self, target: &str) -> Option<&BTreeSet<u64>> {
         self.0.get(&target.to_lowercase())
     }
 }
 
-/// As it is now. The target's engine hears of the names.
+/// Returns the current configuration, and passes the target names to the target engine.
 pub fn announce(context: &Context) -> Arc<Configured> {
     let text = cluster::configuration(context);
     let last = context.state::<Last>();
     let mut last = lock(&last.0);
-    // Services go by the last `rm` without mistakes, too.
+    // Ignore an invalid text, because the service manager also keeps using the last valid `rm`.
     if let Some(text) = text.filter(|text| *text != last.0)
         && let Ok(reading) = ha_conf::rm::read(&text)
     {

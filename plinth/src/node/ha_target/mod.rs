@@ -1,4 +1,4 @@
-//! Agents of services that run inside the daemon: the role of a replica, a target, and its units.
+//! The resource agents that run inside the daemon: for a replica's role, a target and its LUNs.
 //!
 //! ```text
 //!   replica promoted ─▶ target, closed ─▶ units ─▶ the last one opens it ─▶ address ─▶ old sessions are reset
@@ -25,12 +25,12 @@ pub use self::replica::with_device;
 pub use self::sessions::ask_away;
 use super::context::Context;
 
-/// The agent of a target that is a service.
+/// The agent for a target that runs as a cluster service.
 pub const TARGET: &str = "ocf:plinth:iSCSITarget";
-/// The agent of a unit.
+/// The agent for a LUN.
 const UNIT: &str = "ocf:plinth:iSCSILogicalUnit";
 
-/// Those of this node.
+/// Creates this node's built-in agents.
 pub fn built_in(context: &Arc<Context>) -> Vec<Arc<dyn BuiltIn>> {
     configured::announce(context);
     vec![Arc::new(Agents { context: Arc::downgrade(context), targets: Mutex::default() })]
@@ -38,7 +38,7 @@ pub fn built_in(context: &Arc<Context>) -> Vec<Arc<dyn BuiltIn>> {
 
 struct Agents {
     context: Weak<Context>,
-    /// Held while a target or a unit is worked on: whether a target is open follows from all of its units.
+    /// Held during any operation on a target or LUN, because whether a target is open depends on all of its LUNs.
     targets: Mutex<()>,
 }
 
@@ -59,7 +59,7 @@ impl BuiltIn for Agents {
     }
 }
 
-/// A failure after which the same node may try again.
+/// A failure after which the same node may retry.
 fn error(why: impl AsRef<str>) -> Outcome {
     Outcome::because(Code::Error, why.as_ref())
 }

@@ -1,4 +1,4 @@
-//! The parameters of a target and of a unit: those of `ocf:heartbeat:iSCSITarget` and `iSCSILogicalUnit`, and more.
+//! Parses the parameters of targets and LUNs: those of `ocf:heartbeat:iSCSITarget` and `iSCSILogicalUnit`, plus extensions.
 
 use ha_manager::agent::Call;
 use target_control::acl::is_address_rule;
@@ -7,11 +7,11 @@ use target_control::served::{ServedTarget, served_unit};
 
 use super::portals;
 
-/// The key for how long an initiator waits before it logs in again.
+/// The iSCSI key for how long an initiator waits before it logs in again.
 const TIME2WAIT: &str = "DefaultTime2Wait";
-/// Bytes of the name by which the cluster remembers a unit.
+/// The maximum length of the name under which the cluster stores a LUN's state.
 const MEMORY_NAME_BYTES_MAX: usize = 64;
-/// Parameters of a unit that tgtadm has by the same names.
+/// The LUN parameters that have the same name in tgtadm.
 const AS_IN_TGTADM: [&str; 8] = [
     "scsi_id",
     "scsi_sn",
@@ -23,7 +23,7 @@ const AS_IN_TGTADM: [&str; 8] = [
     "bps_limit",
 ];
 
-/// The value of a parameter, unless that is empty.
+/// The value of a parameter, or `None` if it is unset or empty.
 pub fn given<'c>(call: &'c Call, name: &str) -> Option<&'c str> {
     let found = call.parameters.iter().find(|(key, _)| key == name);
     found.map(|(_, value)| value.trim()).filter(|value| !value.is_empty())
@@ -41,17 +41,17 @@ fn number<T: std::str::FromStr>(name: &str, text: &str) -> Result<T, String> {
     text.parse().map_err(|_| format!("{name} is '{text}'; a number is right"))
 }
 
-/// A unit's number.
+/// The LUN's number.
 pub fn lun(call: &Call) -> Result<u64, String> {
     number("lun", required(call, "lun")?)
 }
 
-/// Whether several nodes run it at once.
+/// Whether the resource runs on several nodes concurrently.
 pub fn is_clone(call: &Call) -> bool {
     call.meta.iter().any(|(name, value)| name == "clone_max" && value != "1")
 }
 
-/// `WAY_username` with `WAY_password`.
+/// Reads `WAY_username` and `WAY_password`, where `WAY` is `incoming` or `outgoing`.
 fn account(call: &Call, way: &str) -> Result<Option<Account>, String> {
     match (given(call, &format!("{way}_username")), given(call, &format!("{way}_password"))) {
         (Some(user), Some(password)) => {
@@ -80,7 +80,7 @@ fn accounts(call: &Call) -> Result<AuthSnapshot, String> {
     }
 }
 
-/// What `call` says of a target.
+/// Parses a target's parameters.
 pub fn target(call: &Call) -> Result<ServedTarget, String> {
     if given(call, "iser_portals").is_some() {
         return Err("iser_portals: there is no iSER, only TCP".into());
@@ -104,9 +104,10 @@ pub fn target(call: &Call) -> Result<ServedTarget, String> {
     let mut parameters: Vec<_> =
         words(call, "additional_parameters").map(setting).collect::<Result<_, _>>()?;
     let auth = accounts(call)?;
-    // Users of LIO have to say so.
+    // Drop `AuthMethod=None` if there are no accounts. LIO users must specify it, but here it is implied.
     parameters.retain(|(name, value)| name != "AuthMethod" || value != "None" || !auth.incoming.is_empty());
-    // The greater of both sides' counts (RFC 7143 13.15): with tgt's 2, no initiator could be back sooner after a move.
+    // Default to 0, because negotiation picks the larger value (RFC 7143 13.15). With tgt's 2, no initiator could reconnect
+    // sooner after a failover.
     if !parameters.iter().any(|(name, _)| name == TIME2WAIT) {
         parameters.insert(0, (TIME2WAIT.into(), "0".into()));
     }
@@ -124,10 +125,10 @@ pub fn target(call: &Call) -> Result<ServedTarget, String> {
     Ok(target)
 }
 
-/// The options of its backing store, with the one by which the cluster remembers its reservations.
+/// The backing store options, plus the option under which the cluster stores the LUN's reservations.
 fn store_options(call: &Call) -> String {
     let own = given(call, "tgt_bsopts").unwrap_or_default();
-    // Before a colon, cluster= is Ceph's.
+    // For a Ceph image, `cluster=` before the first colon is Ceph's own option.
     let is_rbd = given(call, "tgt_bstype") == Some("rbd");
     let names_memory = |(at, option): (usize, &str)| {
         option.starts_with("shared=") || (option.starts_with("cluster=") && (at > 0 || !is_rbd))
@@ -142,7 +143,7 @@ fn store_options(call: &Call) -> String {
     if own.is_empty() && !is_rbd { memory } else { format!("{own}:{memory}") }
 }
 
-/// What `call` says of a unit.
+/// Parses a LUN's parameters.
 pub fn unit(call: &Call) -> Result<LunSpec, String> {
     if given(call, "allowed_initiators").is_some() {
         return Err(
@@ -175,7 +176,7 @@ mod tests {
 
     use super::*;
 
-    /// `name=value`, with `|` between them.
+    /// Builds a call from `name=value` pairs separated by `|`.
     fn call(parameters: &str) -> Call {
         let pairs = parameters.split('|').filter_map(|word| word.split_once('='));
         Call {

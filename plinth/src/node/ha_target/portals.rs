@@ -1,16 +1,16 @@
-//! The portals of a target, and their groups.
+//! A target's portals and portal groups.
 //!
-//! Those of a target that moves are one group. A clone has the portals of all of its nodes, each in a group of its own: an initiator
-//! takes two logins with one ISID in one group for one session (RFC 7143 4.4.3).
+//! The portals of a failover target form one group. A clone lists the portals of all of its nodes, each in its own group, because
+//! two logins with the same ISID in the same group count as one session (RFC 7143 4.4.3).
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use target_control::backend::Portal;
 
-/// The port of iSCSI.
+/// The default iSCSI port.
 const PORT: u16 = 3260;
 
-/// `ADDRESS[:PORT][,TAG]`.
+/// Parses `ADDRESS[:PORT][,TAG]`.
 fn portal(text: &str, default_tag: u16) -> Option<Portal> {
     let (at, tag) = match text.split_once(',') {
         Some((at, tag)) => (at, tag.parse().ok()?),
@@ -18,11 +18,11 @@ fn portal(text: &str, default_tag: u16) -> Option<Portal> {
     };
     let bare = at.trim_start_matches('[').trim_end_matches(']');
     let address = at.parse().or_else(|_| bare.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT))).ok()?;
-    // The upper bits of a port's number tell the nodes of a unit apart.
+    // The tag is limited to 255, because the upper bits of a target port's number distinguish the nodes that serve a LUN.
     (address.port() != 0 && (1..=255).contains(&tag)).then_some(Portal { address, tag })
 }
 
-/// By the words of the parameter.
+/// Parses the words of the `portals` parameter.
 pub fn read<'w>(words: impl Iterator<Item = &'w str>, is_clone: bool) -> Result<Vec<Portal>, String> {
     let mut all: Vec<Portal> = Vec::new();
     for (word, number) in words.zip(1..=u16::MAX) {
@@ -45,13 +45,13 @@ pub fn read<'w>(words: impl Iterator<Item = &'w str>, is_clone: bool) -> Result<
     Ok(all)
 }
 
-/// Whether this machine has the address.
+/// Whether this host has the address.
 pub fn is_here(mut address: SocketAddr) -> bool {
     address.set_port(0);
     UdpSocket::bind(address).is_ok()
 }
 
-/// Those of a clone that are this node's, and the others.
+/// Splits a clone's portals into those of this node and those of other nodes.
 pub fn here_and_elsewhere(
     all: &[Portal],
     is_here: impl Fn(SocketAddr) -> bool,
@@ -81,7 +81,7 @@ mod tests {
         portals.iter().map(|portal| portal.tag).collect()
     }
 
-    /// On the node that has 10.0.N.1.
+    /// The local and remote tags, as seen from the node that has the addresses 10.0.N.1.
     fn of_clone(text: &str) -> Result<[Vec<u16>; 2], String> {
         let is_here = |address: SocketAddr| address.ip().to_string().rsplit('.').next() == Some("1");
         let (here, elsewhere) = here_and_elsewhere(&read(text.split_whitespace(), true)?, is_here)?;

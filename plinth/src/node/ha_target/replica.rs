@@ -1,7 +1,8 @@
-//! The role of a replicated resource: a promotable clone, or rgmanager's `drbd`, which is primary while it runs.
+//! The agent for a replicated resource's role: a promotable clone, or rgmanager's `drbd`, which is primary while it runs.
 //!
-//! Who goes on when both nodes lose each other is the cluster's to say, whatever `fencing` drbd.conf has: a secondary that has missed
-//! writes then knows it, and is never promoted. And the role is the manager's: the replicator does not take it again by itself.
+//! If the nodes lose their connection, the cluster decides which one continues, regardless of `fencing` in drbd.conf. A secondary
+//! that has missed writes therefore knows it, and is never promoted. The service manager also owns the role: the replicator does
+//! not become primary again on its own.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,13 +23,13 @@ use super::{error, parameters};
 use crate::node::context::Context;
 use crate::node::{attachments, replicas};
 
-/// rgmanager's.
+/// The name of rgmanager's agent.
 const SIMPLE: &str = "drbd";
-/// All that are served.
+/// All agent names that this module implements.
 pub const AGENTS: [&str; 3] = ["ocf:plinth:drbd", "ocf:linbit:drbd", SIMPLE];
-/// Between two looks at something that is about to happen.
+/// The poll interval for an imminent state change.
 const LOOK: Duration = Duration::from_millis(2);
-/// Between two tries of something that was refused.
+/// The retry delay after a rejected request.
 const AGAIN: Duration = Duration::from_millis(100);
 
 struct Agent<'a> {
@@ -37,11 +38,11 @@ struct Agent<'a> {
     /// The path of drbd.conf.
     file: &'a str,
     began: Instant,
-    /// Its failure is told before the manager stops waiting.
+    /// The deadline. It is early enough to report a failure before the service manager times out.
     until: Instant,
 }
 
-/// Runs a call.
+/// Runs an agent call.
 pub fn run(context: &Arc<Context>, call: &Call) -> Result<Outcome, Outcome> {
     let mut variables: std::collections::BTreeMap<String, String> = std::env::vars_os()
         .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
@@ -55,7 +56,7 @@ pub fn run(context: &Arc<Context>, call: &Call) -> Result<Outcome, Outcome> {
     }
     let replica = match (Replica::read(&context.root, call.operation.word(), variables), call.operation) {
         (Ok(replica), _) => replica,
-        // With such parameters it was never started.
+        // With invalid parameters, the resource can never have been started.
         (Err(_), Operation::Stop) => return Ok(Outcome::of(Code::Ok)),
         (Err(Failed(code, why)), _) => return Err(Outcome::because(Code::of(code as i32), &why)),
     };
@@ -97,13 +98,13 @@ pub fn run(context: &Arc<Context>, call: &Call) -> Result<Outcome, Outcome> {
     Ok(if call.agent == SIMPLE { outcome } else { Outcome { promotion: agent.score(), ..outcome } })
 }
 
-/// The resource and the volume that a name of DRBD's udev rules stands for.
+/// Parses a name from DRBD's udev rules into a resource and a volume number.
 fn by_resource(path: &str) -> Option<(&str, u16)> {
     let name = path.strip_prefix("/dev/drbd/by-res/")?;
     name.split_once('/').map_or(Some((name, 0)), |(name, number)| Some((name, number.parse().ok()?)))
 }
 
-/// A call whose `path` is such a name, with the device in its place.
+/// Returns `call` with any `/dev/drbd/by-res` name in `path` replaced by the device's name.
 pub fn with_device(context: &Context, call: &Call) -> Result<Call, Outcome> {
     let mut call = call.clone();
     for (_, path) in call.parameters.iter_mut().filter(|(name, _)| name == "path") {
@@ -127,7 +128,7 @@ fn is_connected(resource: &Resource) -> bool {
 }
 
 impl Agent<'_> {
-    /// The resource as it runs.
+    /// The resource's current state, or `None` if it is not up.
     fn look(&self) -> Result<Option<Resource>, Outcome> {
         let Some(replicator) = replicas::replicator(self.context) else { return Ok(None) };
         let all = replicator
@@ -154,7 +155,7 @@ impl Agent<'_> {
         resource.volumes.iter().try_for_each(ask)
     }
 
-    /// Waits, where there is time left.
+    /// Sleeps for `time`, or fails with `why` if that would pass the deadline.
     fn pause(&self, time: Duration, why: &str) -> Result<(), Outcome> {
         if Instant::now() + time >= self.until {
             return Err(error(format!("{}: {why}", self.replica.name())));
@@ -163,7 +164,7 @@ impl Agent<'_> {
         Ok(())
     }
 
-    /// Whether the cluster says who goes on; from now on it does, where the peer is one of its nodes.
+    /// If the peer is a cluster node, makes the cluster decide which replica continues, and returns true.
     fn guard(&self) -> Result<bool, Outcome> {
         let name = self.replica.name();
         let Some(kept) = replicas::replicator(self.context).map(|r| r.kept()) else { return Ok(false) };
@@ -186,8 +187,8 @@ impl Agent<'_> {
         Ok(true)
     }
 
-    /// Activates and attaches the backing disks that are logical volumes: both end with the daemon. If that fails, `drbdadm adjust`
-    /// reports the missing disk.
+    /// Activates and attaches the backing disks that are logical volumes, because neither state survives a daemon restart. If
+    /// that fails, `drbdadm adjust` reports the missing disk.
     fn provide_volumes(&self) {
         let plinth = |arguments: &[&str]| {
             let program = Program {
@@ -217,12 +218,13 @@ impl Agent<'_> {
         }
     }
 
-    /// Makes it with its disks and its connection, and gives the peer some time to say what the data are worth.
+    /// Brings the resource up with its disks and connection, and waits briefly for the peer, which determines whether the data is
+    /// current.
     fn up(&self) -> Result<(), Outcome> {
         let is_up = |r: &Resource| r.connection.is_some() && all(r, |v| v.disk.is_some());
         if !self.look()?.is_some_and(|r| is_up(&r)) {
             self.replica.devices().map_err(|why| Outcome::because(Code::NotInstalled, &why))?;
-            // drbdadm asks the daemon, which may just be starting.
+            // drbdadm needs the daemon's control socket, and the daemon may still be starting.
             while control::Client::connect(&self.context.root).is_err() {
                 self.pause(AGAIN, "the daemon's control socket does not answer")?;
             }
@@ -273,7 +275,8 @@ impl Agent<'_> {
                     "{name} is {state} here, and the peer may have newer data: `plinth replica explain {name}`"
                 )));
             } else if r.peer_role() == Role::Primary && self.replica.primaries_max() == 1 {
-                // One that has died is so until the cluster's word is here, which comes with the manager's.
+                // A dead peer appears as primary until the cluster's verdict arrives, which accompanies the service manager's
+                // order.
                 self.pause(LOOK, "the peer is primary")?;
             } else if guarded && is_unknown {
                 if claimed.is_none_or(|at| at.elapsed() > AGAIN) {
@@ -291,7 +294,7 @@ impl Agent<'_> {
         Ok(Code::Ok)
     }
 
-    /// Makes block devices of the machine, at the names that drbd.conf has.
+    /// Attaches the volumes as block devices of the host, under the names in drbd.conf.
     fn attach(&self) -> Result<(), Outcome> {
         let attached =
             attachments::attached(self.context).ok_or_else(|| error("nothing can be attached here"))?;
@@ -319,7 +322,7 @@ impl Agent<'_> {
         Ok(())
     }
 
-    /// Also of one that is secondary: it may wait to be primary again.
+    /// Demotes the resource. This also applies to a secondary, which may be waiting to become primary again.
     fn demote(&self) -> Result<Code, Outcome> {
         while let Some(r) = self.look()? {
             match self.detach(&r).and_then(|()| self.each(&r, &Action::Secondary)) {
@@ -360,7 +363,8 @@ impl Agent<'_> {
         }
         let kept = replicas::replicator(self.context).map(|r| r.kept()).unwrap_or_default();
         if !all(&r, |v| !kept.is_primary(v.minor)) {
-            // It was primary until its daemon ended, or it gave up, and would take the role as soon as that is free.
+            // It was primary until the daemon exited or it demoted itself. Demote it explicitly, or it would retake the role as
+            // soon as that is free.
             self.each(&r, &Action::Secondary).map_err(error)?;
         }
         Ok(Code::Ok)

@@ -1,5 +1,5 @@
-//! Who is connected to the cluster's targets: each node says it of those that are open there, so that the next one can reset what
-//! is left of these connections ([`super::tickle`]). Nothing waits for it: a list that is late costs an initiator time, and no more.
+//! Tracks the connections of the cluster's targets. Each node publishes them for its open targets, so that the next owner can
+//! reset the stale connections ([`super::tickle`]). Nothing waits for these lists, because a late list only delays an initiator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,18 +23,18 @@ use crate::node::context::Context;
 use crate::node::target::Running;
 
 const GROUP: &str = "targets";
-/// Of [`Said`].
+/// The version of [`Said`] messages.
 const VERSION: u32 = 1;
-/// Connections of a target that are told: they fit into one message.
+/// The maximum number of connections reported per target, so that they fit in one message.
 const CONNECTIONS_MAX: usize = 1000;
-/// Messages of drains that wait for the target.
+/// The maximum number of drain messages queued for the target.
 const DRAINS_MAX: usize = 64;
-/// Between two messages of a node.
+/// The minimum interval between a node's updates.
 const GAP: Duration = Duration::from_millis(20);
-/// Until a cluster that is not there is looked for again, and how long its thread may take for a message.
+/// The retry delay while the cluster is unavailable, and the timeout for passing a message to the cluster thread.
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// The target's end of a connection, and the initiator's.
+/// A connection's target and initiator addresses.
 pub type Ends = (SocketAddr, SocketAddr);
 
 #[derive(Serialize, Deserialize)]
@@ -44,7 +44,7 @@ struct Said {
     connections: Vec<Ends>,
 }
 
-/// A load balancer drains the real server that has these.
+/// Reports that a load balancer is draining the real server that has these connections.
 #[derive(Serialize, Deserialize)]
 struct Away {
     version: u32,
@@ -53,11 +53,11 @@ struct Away {
 
 #[derive(Default)]
 struct Lists {
-    /// What was said last of each target.
+    /// The last reported connections of each target.
     heard: BTreeMap<String, Vec<Ends>>,
-    /// Targets that are open here, each with what its tickles go on for.
+    /// The targets that are open on this node, each with a token that keeps its tickle thread running.
     open: BTreeMap<String, Arc<()>>,
-    /// Those of them of which there is something to say.
+    /// The open targets whose connection list needs to be sent.
     changed: BTreeSet<String>,
 }
 
@@ -80,7 +80,7 @@ impl Cluster for Sessions {
 
     fn sessions_changed(&self, target: &str) {
         let mut lists = lock(&self.lists);
-        // The list of one that is being closed is what the next node needs.
+        // Ignore changes while a target is closing, because the next node needs the list from before the close.
         if lists.open.contains_key(target) {
             lists.changed.insert(target.to_owned());
             self.more.notify_one();
@@ -88,7 +88,7 @@ impl Cluster for Sessions {
     }
 }
 
-/// From now on this node is in the group, whenever it is in its cluster.
+/// Keeps this node in the group whenever it is a cluster member.
 pub fn listen(context: &Arc<Context>) -> io::Result<()> {
     let sessions = context.state::<Sessions>();
     if sessions.listens.swap(true, Ordering::AcqRel) {
@@ -104,7 +104,7 @@ pub fn listen(context: &Arc<Context>) -> io::Result<()> {
         .inspect_err(|_| sessions.listens.store(false, Ordering::Release))
 }
 
-/// A target is about to be open here: the connections that it had before are reset, as soon as their addresses are here.
+/// Call this before opening a target. It resets the target's previous connections as soon as their addresses arrive on this node.
 pub fn opens(context: &Context, target: &str) {
     let (sessions, wanted) = (context.state::<Sessions>(), Arc::new(()));
     let mut lists = lock(&sessions.lists);
@@ -115,7 +115,7 @@ pub fn opens(context: &Context, target: &str) {
     lists.open.insert(target.to_owned(), wanted);
 }
 
-/// A target is about to be closed here.
+/// Call this before closing a target. It stops the target's tickles and connection reports.
 pub fn closes(context: &Context, target: &str) {
     let sessions = context.state::<Sessions>();
     let mut lists = lock(&sessions.lists);
@@ -123,7 +123,7 @@ pub fn closes(context: &Context, target: &str) {
     lists.changed.remove(target);
 }
 
-/// Has the sessions with these connections asked to log out, on whichever node they are.
+/// Asks the sessions with these connections to log out, on whichever node they are.
 pub fn ask_away(context: &Context, connections: &[Ends]) -> Result<(), String> {
     let group = context.state::<Sessions>().group.read().unwrap_or_else(PoisonError::into_inner).clone();
     let Some(group) = group else {
@@ -144,7 +144,8 @@ fn send_away(context: &Context, connections: &[Ends]) -> usize {
     asked
 }
 
-/// Takes the connections that are to go, for a thread of its own: the target may be busy, and the group's news must not wait.
+/// Starts a thread that asks sessions to log out, and returns its queue. The target may be busy, and must not delay the group's
+/// events.
 fn usher(context: Weak<Context>) -> SyncSender<Vec<Ends>> {
     let (to, from) = sync_channel::<Vec<Ends>>(DRAINS_MAX);
     let work = move || {
@@ -222,7 +223,7 @@ impl Sessions {
                 let mut connections = services.connections(&target);
                 connections.truncate(CONNECTIONS_MAX);
                 let group = self.group.read().unwrap_or_else(PoisonError::into_inner).clone();
-                // Who joins says all anew.
+                // Skipping is safe, because all lists are sent again when this node joins the group.
                 let Some(group) = group.filter(|_| lock(&self.lists).open.contains_key(&target)) else {
                     continue;
                 };
@@ -236,7 +237,7 @@ impl Sessions {
     }
 }
 
-/// Others may have the targets by now.
+/// Closes all targets after an eviction, because other nodes may have taken them over.
 fn close_all(context: &Context) {
     let Some(daemon) = context.state::<Running>().handle() else { return };
     for view in daemon.served() {

@@ -1,7 +1,8 @@
-//! The agents of a target and of its units.
+//! The agents for a target and its LUNs.
 //!
-//! A target is open while it has all units that cluster.conf gives it: an initiator that logs in earlier would take a missing disk
-//! for one that is gone. A unit that is added to a running target does not close it, nor does one that was taken out of the file.
+//! A target opens only when it has all LUNs that cluster.conf assigns to it. An initiator that logged in earlier would treat a
+//! missing disk as removed. Adding a LUN to a running target does not close it, nor does stopping a LUN that was removed from the
+//! file.
 
 use std::sync::{Arc, Mutex};
 
@@ -18,7 +19,7 @@ use crate::node::context::Context;
 use crate::node::part::Part;
 use crate::node::target::{Running, Target};
 
-/// A target of this node's engine, there or not.
+/// A target of this node's engine, which may not exist yet.
 struct Served<'a> {
     context: &'a Arc<Context>,
     daemon: Handle,
@@ -26,11 +27,11 @@ struct Served<'a> {
     configured: &'a Configured,
 }
 
-/// Runs a call of either agent; `alone` is held meanwhile.
+/// Runs a call of either agent while holding `alone`.
 pub fn run(context: &Arc<Context>, call: &Call, alone: &Mutex<()>) -> Result<Outcome, Outcome> {
     let wrong = |why: String| Outcome::because(Code::NotConfigured, &why);
     let configured = configured::announce(context);
-    // Also a node that runs none of it has to hear who is connected.
+    // Even a node that runs no target must receive the connection lists.
     sessions::listen(context).map_err(|e| error(e.to_string()))?;
     let is_target = call.agent == TARGET;
     let name = parameters::required(call, if is_target { "iqn" } else { "target_iqn" });
@@ -41,7 +42,7 @@ pub fn run(context: &Arc<Context>, call: &Call, alone: &Mutex<()>) -> Result<Out
         Operation::Start => None,
         Operation::Promote | Operation::Demote => return Err(Outcome::of(Code::Unimplemented)),
     };
-    // What has no name never ran: a stop that failed for that would cost the node.
+    // A resource without a valid name never ran. Its stop must succeed, because a failed stop gets the node fenced.
     let (name, lun) = match (name, lun, nothing) {
         (Ok(name), Ok(lun), _) => (name, lun),
         (.., Some(code)) => return Ok(Outcome::of(code)),
@@ -78,7 +79,7 @@ pub fn run(context: &Arc<Context>, call: &Call, alone: &Mutex<()>) -> Result<Out
         }
         (None, Operation::Stop) => served.stop_unit(lun)?,
         (None, _) if served.view().is_some_and(|view| is_target || view.units.contains_key(&lun)) => {
-            // cluster.conf may have given up the unit that it waited for.
+            // The LUN that the target was waiting for may have been removed from cluster.conf.
             if call.interval_ms > 0 {
                 served.open_if_whole()?;
             }
@@ -101,7 +102,7 @@ impl Served<'_> {
         let Some(view) = self.view().filter(|view| !view.is_open) else { return Ok(()) };
         let needed = self.configured.units(self.name);
         if needed.is_some_and(|needed| needed.iter().all(|lun| view.units.contains_key(lun))) {
-            // The addresses of a clone do not move, and so leave no connections behind for another node.
+            // A clone's addresses do not move, so no other node inherits stale connections from it.
             if view.target.portals_elsewhere.is_empty() {
                 sessions::opens(self.context, &view.target.name);
             }

@@ -1,8 +1,8 @@
-//! Ends TCP connections that an address had on another machine.
+//! Resets the TCP connections that an address had on another host.
 //!
-//! An initiator that waits for an answer sends nothing, and so does not hear that its connection is gone until its next ping. A
-//! segment outside of its window has it say where it stands (RFC 9293 3.10.7.4); this machine knows no such connection, and answers
-//! that with a reset that fits. A connection that is alive takes no harm.
+//! An initiator that is waiting for a reply sends nothing, so it would not notice the dead connection until its next ping. An
+//! out-of-window segment (a "tickle") makes it send an ACK with its sequence numbers (RFC 9293 3.10.7.4). This host does not know
+//! the connection, and so replies with a valid reset. A live connection is not affected.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -15,25 +15,26 @@ use rustix::net::{self, AddressFamily, SendFlags, SocketFlags, SocketType, ippro
 
 use super::sessions::Ends;
 
-/// When each connection is tickled, milliseconds after its address has come: at first its peer may still send to the old machine.
+/// When to tickle each connection, in milliseconds after its address arrives. Repeats are needed because the peer may initially
+/// still send to the old host.
 const TIMES_MS: [u64; 7] = [0, 10, 40, 150, 500, 1500, 5000];
-/// How long an address is waited for.
+/// How long to wait for an address to arrive.
 const ADDRESS_WAIT: Duration = Duration::from_secs(600);
-/// How often it is looked for: a tenth of the time that has passed, within these.
+/// The bounds of the poll interval, which is a tenth of the elapsed time.
 const LOOK: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
 const HEADER_BYTES: usize = 20;
 const PROTOCOL_TCP: u8 = 6;
-/// FIN and ACK. Linux answers a bare ACK only twice a second, and the first answer may go the old way.
+/// FIN and ACK. Linux answers a bare ACK only twice a second, and the first answer may go to the old host.
 const FLAGS: u8 = 0x11;
 
 struct Old {
     ends: Ends,
-    /// When its address came, and how often it was tickled since.
+    /// When the connection's address arrived, and how many tickles have been sent since.
     since: Option<Instant>,
     tickles: usize,
 }
 
-/// Tickles these on a thread of its own, for as long as somebody has `wanted`.
+/// Tickles `connections` on a separate thread, as long as `wanted` has a strong reference.
 pub fn start(connections: Vec<Ends>, wanted: Weak<()>) -> io::Result<()> {
     if connections.is_empty() {
         return Ok(());
@@ -64,7 +65,7 @@ fn run(mut connections: Vec<Ends>, wanted: &Weak<()>) -> io::Result<()> {
             for old in of_address {
                 let mut to = old.ends.1;
                 to.set_port(0);
-                // One that cannot be reached now is tickled again.
+                // Ignore errors, because a peer that is unreachable now is tickled again later.
                 let _ = net::sendto(&socket, &segment(old.ends), SendFlags::DONTWAIT, &to);
                 old.since.get_or_insert_with(Instant::now);
                 old.tickles += 1;
@@ -76,7 +77,7 @@ fn run(mut connections: Vec<Ends>, wanted: &Weak<()>) -> io::Result<()> {
     Ok(())
 }
 
-/// A socket for segments from that address; none: this machine does not have it.
+/// Opens a raw socket bound to `local`. Returns `None` if this host does not have the address.
 fn from(mut local: SocketAddr) -> io::Result<Option<OwnedFd>> {
     let family = if local.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = net::socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, Some(ipproto::TCP))?;
@@ -88,7 +89,7 @@ fn from(mut local: SocketAddr) -> io::Result<Option<OwnedFd>> {
     }
 }
 
-/// With both sequence numbers 0 (RFC 9293 3.1).
+/// Builds a TCP header with both sequence numbers set to 0 (RFC 9293 3.1).
 fn segment((local, peer): Ends) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[0..2].copy_from_slice(&local.port().to_be_bytes());
@@ -98,7 +99,7 @@ fn segment((local, peer): Ends) -> [u8; HEADER_BYTES] {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
     };
-    // The pseudo-headers of both families have the same sum.
+    // This sum is valid for both the IPv4 and the IPv6 pseudo-header.
     let rest = [0, PROTOCOL_TCP, 0, HEADER_BYTES as u8];
     let summed = [&octets(local.ip())[..], &octets(peer.ip()), &rest, &header].concat();
     let mut sum: u32 = summed.chunks_exact(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1])).sum();
@@ -116,7 +117,7 @@ mod tests {
     #[test]
     fn a_segment_has_its_ports_and_its_checksum() {
         let of = |local: &str, peer: &str| segment((local.parse().unwrap(), peer.parse().unwrap()));
-        // 0a00 0005 0a00 0009 0006 0014 0cbc 9c40 5011 0400 are 1136 in one's complement.
+        // The one's complement sum of 0a00 0005 0a00 0009 0006 0014 0cbc 9c40 5011 0400 is 1136.
         let four = of("10.0.0.5:3260", "10.0.0.9:40000");
         assert_eq!(
             four,
