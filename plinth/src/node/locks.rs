@@ -1,4 +1,5 @@
-//! The lock manager of the node (ha_locks). It starts with the first lockspace that somebody wants, and leaves all of them before the cluster.
+//! The node's lock manager (ha_locks). It starts when the first lockspace is requested, and leaves all lockspaces before the node
+//! leaves the cluster.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -22,10 +23,10 @@ use super::part::Part;
 use super::question::{Question, answer, done};
 use super::status::{Problems, Status};
 
-/// The part.
+/// The subsystem that runs the lock manager.
 pub struct Locks;
 
-/// How long a word to a group may wait for others.
+/// The timeout for sending a message to a group.
 const WORD: Duration = Duration::from_secs(30);
 
 const NO_CLUSTER: &str = "this node is in no cluster; `cman_tool join` brings it in";
@@ -33,12 +34,12 @@ const EVICTED: &str = "this node was evicted from its cluster, and is not back y
 
 type State = Mutex<Option<Arc<ha_locks::Locks>>>;
 
-/// The cluster, as the lock manager sees it.
+/// The lock manager's interface to the cluster.
 struct Link {
     context: Weak<Context>,
     root: Root,
     membership: Arc<Membership>,
-    /// The last life of each node that is over.
+    /// The latest incarnation of each node that has ended.
     ended: Arc<Mutex<BTreeMap<NodeId, Life>>>,
 }
 
@@ -62,7 +63,7 @@ impl Member for Joined {
         match &news {
             News::Harmless(life) => remember(&self.ended, life),
             News::Members(members) => members.joined.iter().for_each(|life| {
-                // Whoever is started again has ended before.
+                // If a node joins as a new incarnation, all of its earlier ones have ended.
                 let incarnation = Incarnation(life.incarnation.0.saturating_sub(1));
                 remember(&self.ended, &Life { incarnation, epoch: base::Epoch(u64::MAX), ..life.clone() });
             }),
@@ -140,7 +141,7 @@ fn refused(trouble: &Trouble) -> Failure {
     Failure::new(kind, trouble.to_string())
 }
 
-/// Nobody comes to a lockspace without it.
+/// Fails without quorum, which is required to join a lockspace.
 fn check_quorum(context: &Context) -> Result<(), Failure> {
     match cluster::seat(context) {
         Seat::NoQuorum(why) => Err(Failure::new(api::SUSPENDED, why)),
@@ -148,7 +149,7 @@ fn check_quorum(context: &Context) -> Result<(), Failure> {
     }
 }
 
-/// The lock manager, started if need be.
+/// Returns the lock manager, starting it if necessary.
 pub fn manager(context: &Arc<Context>) -> Result<Arc<ha_locks::Locks>, Failure> {
     match context.state::<Membership>().for_session() {
         Ok(Some(_)) => {}
@@ -209,7 +210,7 @@ impl Part for Locks {
             api::LOCK => answer(locks.lock(&question.body::<Wanted>()?).map_err(|e| refused(&e))?),
             api::ASK => {
                 let mut asks: Asks = question.body()?;
-                // By its own count it may be another one, in a container for instance.
+                // Use the PID from the socket, because the client may see a different one, for example in a container.
                 asks.wanted.pid = u32::try_from(question.pid).unwrap_or_default();
                 let asked = locks.claim(&asks).map_err(|e| refused(&e))?;
                 if matches!(asked, Asked::Later(_)) {

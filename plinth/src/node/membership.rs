@@ -1,4 +1,4 @@
-//! Whom the storage takes this node for: what new sessions name, and what is to follow when that life in the cluster is over.
+//! Tracks the incarnation that new sessions present to the storage, and the actions that must follow when it ends.
 //!
 //! ```text
 //!                   ┌───────────── in the cluster (again): automatic sessions log in ─────────────┐
@@ -6,7 +6,7 @@
 //!   started ─▶  present  ──evicted, or refused by the storage──▶  over  ──sessions end, mounts get errors──▶ given up
 //! ```
 //!
-//! Whoever changes the life is on the cluster's thread, and waits for nothing; [`Action`]s are done by a thread of its own.
+//! The incarnation is changed on the cluster thread, which must not block. A separate thread performs the [`Action`]s.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -16,45 +16,46 @@ use initiator_engine::api::{Error, ErrorKind};
 
 use super::status::{Evicted, SessionLine};
 
-/// First and longest pause before a node that the storage refuses again and again comes back.
+/// The initial and maximum delay before a node rejoins if the storage rejects it repeatedly.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// A node that was not refused for so long is well.
+/// The delay is reset after this long without a rejection.
 const CALM: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 struct State {
-    /// What new sessions name; none: in no cluster, or over.
+    /// The incarnation that new sessions present. `None` if the node is not in a cluster or the incarnation has ended.
     present: Option<Life>,
-    /// The last life that is over.
+    /// The last incarnation that ended.
     ended: Option<Life>,
-    /// How that came.
+    /// Why and when it ended.
     evicted: Option<Evicted>,
-    /// When the storage refused the node last, and how long it waits then.
+    /// When the storage last rejected the node, and the resulting delay before rejoining.
     refused: Option<(Instant, Duration)>,
-    /// The cluster has not heard of that yet.
+    /// Whether that rejection still has to be reported to the cluster.
     news: bool,
-    /// What is to be given up, and how long the node waits then.
+    /// The incarnation whose resources must be released, and the delay after the release.
     over: Option<(Life, Duration)>,
-    /// Sessions are to log in as the present life: all automatic ones, or only those that are being tried.
+    /// Set if sessions must log in as the current incarnation: true for all automatic sessions, false for only those being
+    /// retried.
     log_in: Option<bool>,
     stopped: bool,
 }
 
-/// What is to be done.
+/// Work for the eviction thread.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Tell the cluster that the storage refuses this node.
+    /// Tell the cluster that the storage rejects this node.
     TellRefused,
-    /// End all of this life, wait, and tell the cluster.
+    /// Release everything that this incarnation holds, wait for the delay, and then tell the cluster.
     GiveUp(Life, Duration),
-    /// Log in as the present life: to all automatic sessions, or only to those that are being tried.
+    /// Log in as the current incarnation.
     LogIn {
-        /// See above.
+        /// Whether to log in to all automatic sessions, or only to those that are being retried.
         all: bool,
     },
 }
 
-/// See the module.
+/// The node's current incarnation and its pending actions.
 #[derive(Default)]
 pub struct Membership {
     state: Mutex<State>,
@@ -62,12 +63,12 @@ pub struct Membership {
     followers: Mutex<Vec<Box<dyn Fn() + Send>>>,
 }
 
-/// Whether this node is to be in a cluster.
+/// Whether this node is configured to be in a cluster.
 pub fn is_configured(root: &Root) -> bool {
     root.join(ha_engine::CONFIGURATION).exists()
 }
 
-/// Of the same start of the same node.
+/// Whether both belong to the same start of the same node, regardless of epoch.
 fn is_same_start(a: &Life, b: &Life) -> bool {
     (&a.cluster, a.node, a.incarnation) == (&b.cluster, b.node, b.incarnation)
 }
@@ -77,7 +78,7 @@ impl Membership {
         lock(&self.state)
     }
 
-    /// What a new session names; an error where the node was evicted and is not back.
+    /// The incarnation that a new session must present. Fails if the node was evicted and has not rejoined.
     pub fn for_session(&self) -> Result<Option<Life>, Error> {
         let state = self.state();
         match &state.evicted {
@@ -92,12 +93,12 @@ impl Membership {
         }
     }
 
-    /// Has `came` called whenever the node comes to its cluster, or is on its way there. It waits for nothing.
+    /// Registers `came`, which is called whenever the node joins or starts to join its cluster. It must not block.
     pub fn follow(&self, came: impl Fn() + Send + 'static) {
         lock(&self.followers).push(Box::new(came));
     }
 
-    /// The node is in its cluster, or on its way there with epoch 0.
+    /// Records that the node has joined its cluster or, with epoch 0, is joining it.
     pub fn begin(&self, life: &Life) {
         self.note(life);
         lock(&self.followers).iter().for_each(|came| came());
@@ -125,11 +126,12 @@ impl Membership {
         self.more.notify_all();
     }
 
-    /// The present life is over: others went on without this node. `life` is what the node calls itself now.
+    /// Ends the current incarnation, because the other nodes continued without this one. `life` is the node's own current
+    /// identity.
     pub fn end(&self, life: Life, why: &str) {
         let mut state = self.state();
         let news = state.present.is_some() || state.evicted.as_ref().is_none_or(|f| f.back);
-        // A node that is evicted again on its way back has nothing new to give up, and has to say that it did.
+        // A node that is evicted again while rejoining has nothing new to release, but must still report the release.
         let life = state.present.take().or_else(|| state.ended.clone()).unwrap_or(life);
         if news {
             let unix = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |t| t.as_secs());
@@ -142,7 +144,7 @@ impl Membership {
         self.more.notify_all();
     }
 
-    /// The storage refuses sessions of `life`. Whether that says something about the present one.
+    /// Records that the storage rejects sessions of `life`. Returns whether this affects the current incarnation.
     pub fn refused(&self, life: &Life) -> bool {
         let mut state = self.state();
         if !state.present.as_ref().is_some_and(|present| is_same_start(present, life))
@@ -158,18 +160,19 @@ impl Membership {
         true
     }
 
-    /// The node left its cluster.
+    /// Records that the node left its cluster.
     pub fn leave(&self) {
         let mut state = self.state();
         (state.present, state.evicted) = (None, None);
     }
 
-    /// How the last life ended, where one did.
+    /// The last eviction, if there was one.
     pub fn evicted(&self) -> Option<Evicted> {
         self.state().evicted.clone()
     }
 
-    /// Sessions that the storage cannot end with this node: they were made in no cluster, or by an earlier start.
+    /// Describes the sessions that the storage cannot fence, because they were created outside the cluster or by an earlier
+    /// start.
     pub fn unfenceable(&self, sessions: &[SessionLine]) -> Vec<String> {
         let Some(present) = self.state().present.clone() else { return Vec::new() };
         let ours = |s: &&SessionLine| {
@@ -187,13 +190,13 @@ impl Membership {
         sessions.iter().filter(|s| !ours(s)).map(line).collect()
     }
 
-    /// There are no more actions.
+    /// Stops handing out actions.
     pub fn stop(&self) {
         self.state().stopped = true;
         self.more.notify_all();
     }
 
-    /// Waits for the next action; none at the end.
+    /// Waits for the next action. Returns `None` after `stop`.
     pub fn next(&self) -> Option<Action> {
         let mut state = self.state();
         while !state.stopped {
@@ -211,7 +214,7 @@ impl Membership {
         None
     }
 
-    /// Waits; false where the end came first.
+    /// Sleeps for `time`. Returns false if `stop` was called first.
     pub fn wait(&self, time: Duration) -> bool {
         let (state, _) = self
             .more

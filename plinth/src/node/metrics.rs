@@ -1,4 +1,4 @@
-//! How parts write metrics.
+//! Helpers with which subsystems write metrics.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 
-/// Names and values.
+/// Label names and values.
 pub type Labels = Vec<(&'static str, String)>;
 
 /// Writes a gauge with a value for each of `rows`.
@@ -47,7 +47,7 @@ impl<F: Fn(DescriptorEncoder<'_>) -> fmt::Result + Send + Sync + 'static> Collec
     }
 }
 
-/// Metrics that `write` writes when somebody wants to see them.
+/// A collector that calls `write` on each scrape.
 pub fn written(
     write: impl Fn(DescriptorEncoder<'_>) -> fmt::Result + Send + Sync + 'static,
 ) -> Box<dyn Collector> {

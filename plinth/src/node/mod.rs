@@ -1,4 +1,4 @@
-//! `plinthd`, the node daemon: every part that this machine's configuration asks for, in one process.
+//! `plinthd`, the node daemon. It runs every subsystem that this host's configuration requires, in one process.
 //!
 //! ```text
 //!   commands ── control socket ──▶ Control ─▶ Parts ─┬─ attachments   block devices of the machine
@@ -10,12 +10,12 @@
 //!                                                      Context: root, registry, ring thread, what parts offer each other
 //! ```
 //!
-//! A part is an entry of the list in parts.rs, and a file or folder beside it; it reaches others by what they offer in the
-//! [`context::Context`].
+//! Each subsystem (`Part`) has an entry in the list in parts.rs, and a file or directory next to that file. Subsystems reach each
+//! other through the state that they publish in the [`context::Context`].
 //!
-//! The initiator and the attachments share one ring thread ([`reactor::Home`]): a request of a mounted file system goes to
-//! the socket without a change of threads. The target's first worker lives there, too, and the others on threads of their own, which reach
-//! devices of the home by relay.
+//! The initiator and the attachments share one reactor ([`reactor::Home`]), so a request from a mounted file system reaches the
+//! socket without a thread switch. The target's first worker also runs there. Its other workers have their own threads, and reach
+//! that reactor's devices through a relay.
 
 mod attachments;
 pub(crate) mod cluster;
@@ -120,7 +120,7 @@ struct Arguments {
     watchdog_timeout: u16,
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     let parsed = match crate::arguments::parse::<Arguments>(arguments) {
         Ok(parsed) => parsed,
@@ -142,7 +142,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
 }
 
 fn run(service: &service::Service, arguments: Arguments) -> anyhow::Result<()> {
-    // Before anything else opens a descriptor.
+    // This must run before anything else opens a file descriptor.
     let listener = service::listeners::control();
     let setup = Setup {
         root: arguments.root.map_or_else(tool::root, Root::new),
@@ -159,13 +159,15 @@ fn run(service: &service::Service, arguments: Arguments) -> anyhow::Result<()> {
         },
     };
     let ending = Ending::default();
-    // Before the watchdog is armed: a signal that killed the daemon would reset the machine. One that arrives during startup is deferred.
+    // Handle signals before arming the watchdog, because a signal that killed the daemon would reset the host. A signal during
+    // startup is deferred.
     let parts = Arc::new(OnceLock::<Arc<parts::Parts>>::new());
     let started = Arc::clone(&parts);
     ending.serve_signals(move || started.wait().reread())?;
     let watchdog = arguments.watchdog.map(|path| Feeder::start(&path, arguments.watchdog_timeout));
     let mut watchdog = watchdog.transpose()?;
-    // A mistake in the configuration must not cause a reboot loop. But only a reset stops the resources of a crashed daemon.
+    // Disarm the watchdog if startup fails, so that a configuration error does not cause a reboot loop. It stays armed if a
+    // crashed daemon may have left resources running, because only a reset stops them.
     let root = setup.root.clone();
     let daemon = Daemon::start(setup, listener).inspect_err(|_| {
         if !ha_runner::may_have_running_resources(&root) {

@@ -1,4 +1,4 @@
-//! What a part of the node is. A new one is a folder beside this file and a line in the list (parts.rs).
+//! The trait for the node's subsystems. To add one, create a module next to this file and add it to the list in parts.rs.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,53 +13,53 @@ use super::context::Context;
 use super::question::Question;
 use super::status::{Problems, Status};
 
-/// A part. It has no state of its own: that is in the [`Context`], by its type.
+/// A subsystem of the node. It keeps its state in the [`Context`], keyed by type.
 pub trait Part: Sync {
-    /// Its name: for `--engines`, in the status and in the log.
+    /// The name used in `--engines`, the status and the log.
     fn name(&self) -> &'static str;
 
-    /// What makes it run; none: every node has it.
+    /// The configuration that enables this subsystem. `None` if it runs on every node.
     fn configuration(&self) -> Option<Configuration> {
         None
     }
 
-    /// Whether the daemon ends where this part cannot start. Others are tried again at SIGHUP, and do not keep the storage from
-    /// its users.
+    /// Whether the daemon exits if this subsystem cannot start. Other subsystems are retried on SIGHUP, so that their failure
+    /// does not make the storage unavailable.
     fn is_vital(&self) -> bool {
         false
     }
 
-    /// Makes devices that are there at once, before any part starts: whoever has them finds them in place.
+    /// Creates devices that are available immediately. This runs before any subsystem starts, so that their users find them.
     fn prepare(&self, _context: &Arc<Context>) {}
 
-    /// Starts it, where it does not run.
+    /// Starts the subsystem unless it is already running.
     fn start(&self, context: &Arc<Context>) -> anyhow::Result<()>;
 
-    /// Whether it runs.
+    /// Whether the subsystem is running.
     fn is_running(&self, context: &Context) -> bool;
 
-    /// Reads its files, once all parts have started and at each SIGHUP. Nothing happens where it does not run.
+    /// Reads the subsystem's files, after all subsystems have started and on each SIGHUP. Does nothing if it is not running.
     fn read_files(&self, _context: &Context) {}
 
-    /// Operations of the control socket that it answers: `attach`, or `iscsi.` for all that begin so.
+    /// The control socket operations that it handles: exact names such as `attach`, or prefixes such as `iscsi.`.
     fn operations(&self) -> &'static [&'static str] {
         &[]
     }
 
-    /// Those of them that change nothing and tell no secret: they are answered to who may only look on, too.
+    /// The operations that change nothing and reveal no secrets. Read-only clients may also use them.
     fn views(&self) -> &'static [&'static str] {
         &[]
     }
 
-    /// Answers one of its operations.
+    /// Handles one of its operations.
     fn answer(&self, _context: &Arc<Context>, question: &mut Question<'_>) -> Result<Value, Failure> {
         Err(question.unknown())
     }
 
-    /// Adds what it does to `status`, which has what the parts before it do.
+    /// Adds its state to `status`, which already contains that of the preceding subsystems.
     fn status(&self, _context: &Context, _status: &mut Status, _problems: &mut Problems) {}
 
-    /// What the names of its metrics begin with.
+    /// The prefix of its metric names.
     fn metrics_prefix(&self) -> &'static str {
         "plinth"
     }
@@ -69,27 +69,27 @@ pub trait Part: Sync {
         Ok(())
     }
 
-    /// The daemon is to end, and all of it still works, its control socket too: the part gives to other nodes what it must not take along.
+    /// Hands work over to other nodes before shutdown. The whole daemon is still running, including its control socket.
     fn hand_over(&self, _context: &Context) {}
 
-    /// The daemon is about to end: from now on the part begins nothing by itself.
+    /// Called just before shutdown. From now on, the subsystem starts no work on its own.
     fn quiesce(&self, _context: &Context) {}
 
-    /// What the daemon waits for while this part ends.
+    /// Describes what the daemon is waiting for while this subsystem stops.
     fn ending(&self) -> String {
         format!("the {}", self.name())
     }
 
-    /// Ends it, within `limit` where others could hold it up.
+    /// Stops the subsystem. `limit` bounds any wait for other parties.
     fn stop(&self, context: &Context, limit: Duration);
 }
 
-/// What makes a part run that only some nodes have.
+/// The configuration that enables an optional subsystem.
 pub struct Configuration {
-    /// What it is, for people.
+    /// A description of the subsystem for users.
     pub about: &'static str,
-    /// Whether the files below a root ask for it.
+    /// Whether the files under a root enable it.
     pub is_there: fn(&Root) -> bool,
-    /// What would make it run.
+    /// Advice on how to enable it.
     pub advice: String,
 }

@@ -1,4 +1,4 @@
-//! The parts of the node: their list, and what is done with all of them.
+//! The list of the node's subsystems, and the operations on all of them.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -32,8 +32,8 @@ use super::volumes::LogicalVolumes;
 use super::web::Web;
 use super::witness::Witness;
 
-/// All of them, in the order in which they end: who uses devices before who has them, and the cluster once nothing is left of
-/// what it protects. They start in this order, too: a device that comes later is waited for.
+/// All subsystems in stop order: users of devices before their providers, and the cluster after everything that it protects. They
+/// start in the same order, because users wait for devices that appear later.
 pub static PARTS: &[&dyn Part] = &[
     &Services,
     &Lvs,
@@ -53,10 +53,10 @@ pub static PARTS: &[&dyn Part] = &[
     &Web,
 ];
 
-/// How much of the time for a clean end one part may take: this part of it.
+/// Each subsystem may take `1 / SHARE` of the shutdown timeout.
 const SHARE: u32 = 3;
 
-/// How long the status waits for a part.
+/// How long the status waits for a subsystem.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The values of `--engines`.
@@ -65,23 +65,23 @@ pub fn engines() -> PossibleValuesParser {
     PARTS.iter().filter_map(value).collect::<Vec<_>>().into()
 }
 
-/// Whether `op` changes nothing and tells no secret.
+/// Whether `op` changes nothing and reveals no secrets.
 pub fn is_view(op: &str) -> bool {
     op == "status" || PARTS.iter().any(|part| part.views().contains(&op))
 }
 
-/// Whether `known` is `op`, or what a family of operations begins with that it belongs to.
+/// Whether `known` equals `op`, or is a prefix of it that ends in a dot.
 fn covers(known: &str, op: &str) -> bool {
     op == known || (known.ends_with('.') && op.starts_with(known))
 }
 
-/// The parts of a node that runs.
+/// The subsystems of a running node.
 pub struct Parts {
     started: Instant,
-    /// The engines that are to run; none: those that have a configuration.
+    /// The engines to run. `None` selects those that have a configuration.
     chosen: Option<Vec<String>>,
     context: Arc<Context>,
-    /// Held while parts start.
+    /// Held while subsystems are starting.
     starting: Mutex<()>,
     collectors: Collectors,
 }
@@ -91,7 +91,7 @@ struct LogLevel {
     debug: bool,
 }
 
-/// Asks each part for its status, and announces it to `step` first.
+/// Collects each subsystem's status, calling `step` with its name first.
 fn collect_status(context: &Context, mut status: Status, step: &dyn Fn(&'static str)) -> Status {
     let (stopped, mut problems) = (context.stopped(), Problems::default());
     for part in PARTS {
@@ -110,7 +110,7 @@ fn collect_status(context: &Context, mut status: Status, step: &dyn Fn(&'static 
 }
 
 impl Parts {
-    /// Starts those that are wanted.
+    /// Starts the enabled subsystems.
     pub fn start(root: Root, settings: Settings, chosen: Option<Vec<String>>) -> Result<Arc<Parts>> {
         let context = Context::new(root, settings)
             .map_err(crate::rings::explain)
@@ -132,7 +132,8 @@ impl Parts {
         }
     }
 
-    /// Where the node is there already (not `first`), a part that cannot start keeps no other one from it.
+    /// Starts the enabled subsystems. After the `first` start, not even a vital subsystem's failure keeps the others from
+    /// starting.
     fn start_wanted(&self, first: bool) -> Result<()> {
         let _alone = lock(&self.starting);
         for part in PARTS.iter().filter(|part| self.wants(**part)) {
@@ -149,8 +150,8 @@ impl Parts {
         Ok(())
     }
 
-    /// SIGHUP: engines that got a configuration start, and files are read again, on a thread of its own: a SIGTERM that
-    /// follows does not wait for it.
+    /// Handles SIGHUP: starts newly configured engines and rereads the files. It uses a separate thread, so that a subsequent
+    /// SIGTERM does not wait for it.
     pub fn reread(self: &Arc<Self>) {
         tracing::info!("SIGHUP: reading the configuration again");
         let parts = Arc::clone(self);
@@ -164,7 +165,7 @@ impl Parts {
         }
     }
 
-    /// Answers the control socket.
+    /// Dispatches a control socket request.
     pub fn answer(&self, question: &mut Question<'_>) -> Result<Value, Failure> {
         let op = question.op;
         match PARTS.iter().find(|part| part.operations().iter().any(|known| covers(known, op))) {
@@ -178,7 +179,7 @@ impl Parts {
         }
     }
 
-    /// Everything, as it is now. If a part does not answer, only the health verdict and that part's name.
+    /// The current status. If a subsystem does not respond, it contains only the health verdict and that subsystem's name.
     pub fn status(&self) -> Status {
         let base = Status {
             version: env!("CARGO_PKG_VERSION").into(),
@@ -202,7 +203,7 @@ impl Parts {
         status
     }
 
-    /// The node in a line.
+    /// A one-line summary of the status.
     pub fn status_line(&self) -> String {
         let status = self.status();
         let running = status.engines.iter().filter(|e| e.running).map(|e| e.engine.as_str());
@@ -216,12 +217,12 @@ impl Parts {
         format!("{engines}; sessions: {sessions}, attached devices: {attached}{degraded}")
     }
 
-    /// Whether the node's thread still turns.
+    /// Checks that the node's reactor still responds.
     pub fn is_alive(&self, limit: Duration) -> Result<(), reactor::AskError> {
         self.context.home.ask(limit, |_| ())
     }
 
-    /// The metrics of all parts.
+    /// The metrics of all subsystems.
     pub fn metrics(self: &Arc<Self>) -> Registry {
         let mut registry = Registry::default();
         let parts = Arc::downgrade(self);
@@ -232,7 +233,8 @@ impl Parts {
             gauge(&mut encoder, "degraded", "Things that are not as they should be", rows)
         });
         registry.sub_registry_with_prefix("plinth").register_collector(degraded);
-        // The status above is collected first, with a timeout. A stuck part would block the scrape that is to report it.
+        // The status above is collected first, with a timeout. If a subsystem is stuck, skip these metrics, or it would block the
+        // scrape that should report it.
         for part in PARTS {
             let parts = Arc::downgrade(self);
             let metrics = written(move |encoder| match parts.upgrade() {
@@ -245,13 +247,13 @@ impl Parts {
         registry
     }
 
-    /// See [`Part::hand_over`].
+    /// Calls [`Part::hand_over`] on every subsystem, and then runs the shutdown unmounts.
     pub fn hand_over(&self) {
         PARTS.iter().for_each(|part| part.hand_over(&self.context));
         super::shutdown::unmount(&self.context);
     }
 
-    /// Ends them within about `limit`; `waits_for` is told for what that waits.
+    /// Stops all subsystems within about `limit`. Reports each stage to `waits_for`.
     pub fn stop(&self, limit: Duration, waits_for: &dyn Fn(String)) {
         PARTS.iter().for_each(|part| part.quiesce(&self.context));
         for part in PARTS {

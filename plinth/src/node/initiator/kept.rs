@@ -1,5 +1,5 @@
-//! Sessions outlive the daemon, as those of a kernel do: the next one makes them again, whatever their records say of its start. A
-//! restart of the machine ends them, since the list lies below /run.
+//! Persists the list of sessions, so that they survive a daemon restart, as kernel sessions do. The next daemon restores them
+//! regardless of their records' startup setting. The list is under /run, so a reboot ends them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -21,20 +21,20 @@ impl Stored for List {
     const VERSION: u32 = 1;
 }
 
-/// The list, and whether its file says the same.
+/// The list, and whether the file is up to date.
 struct Current {
     now: List,
     is_written: bool,
 }
 
-/// See the module.
+/// The persisted list of sessions.
 pub struct Kept {
     file: PathBuf,
     list: Mutex<Current>,
 }
 
 impl Kept {
-    /// What the daemon before this one had, if it left anything.
+    /// Loads the previous daemon's list, if it left one.
     pub fn open(root: &Root) -> Kept {
         let file = root.join(FILE);
         let list = state::read(&file).unwrap_or_else(|e| {
@@ -64,12 +64,12 @@ impl Kept {
         self.change(|sessions| sessions.retain(|s| Some(s) != place.as_ref()));
     }
 
-    /// Nothing comes back.
+    /// Empties the list, so that no session is restored.
     pub fn clear(&self) {
         self.change(Vec::clear);
     }
 
-    /// Why the next daemon would not know them. Tries to write again what could not be written.
+    /// Retries a failed write of the list, and returns the error if it still fails.
     pub fn problem(&self) -> Option<String> {
         let mut list = lock(&self.list);
         list.write(&self.file).err()
@@ -121,7 +121,7 @@ mod tests {
         assert!(names().is_empty());
         folder.put("run/plinth/sessions.json", "{broken");
         assert!(names().is_empty());
-        // What cannot be written is told, and written once it can be.
+        // A failed write is reported, and is retried until it succeeds.
         let file = folder.path("run/plinth/sessions.json");
         std::fs::remove_file(&file).unwrap();
         std::fs::create_dir_all(file.join("in the way")).unwrap();

@@ -1,4 +1,4 @@
-//! The iSCSI initiator of the node: sessions, their disks, and what comes up with the node.
+//! The node's iSCSI initiator: its sessions, their disks, and automatic logins at startup.
 
 mod kept;
 mod sessions;
@@ -27,17 +27,17 @@ use super::status::{Problems, SessionLine, Status};
 use sessions::Sessions;
 use startup::{Startup, Wanted};
 
-/// Its name, without which there is no initiator.
+/// The file with the initiator name. The initiator needs it in order to run.
 const NAME: &str = "/etc/iscsi/initiatorname.iscsi";
 
-/// The part.
+/// The subsystem that runs the initiator.
 pub struct Initiator;
 
-/// The initiator that runs, if one does.
+/// The running initiator, if there is one.
 #[derive(Default)]
 pub struct Running {
     parts: OnceLock<(Arc<Sessions>, Startup)>,
-    /// Records of automatic sessions that could not be used.
+    /// Errors from the records of automatic sessions.
     problems: Mutex<Vec<String>>,
 }
 
@@ -50,19 +50,19 @@ impl Running {
         self.parts.get().map(|(_, startup)| startup)
     }
 
-    /// Its engine, or why there is none.
+    /// Returns the engine, or the reason why it is not running.
     pub fn engine(&self) -> Result<&Engine, String> {
         self.sessions()
             .map(Sessions::engine)
             .ok_or_else(|| format!("the initiator does not run here: {}, and send plinthd SIGHUP", advice()))
     }
 
-    /// Whether sessions that come up with the node are tried for the first time.
+    /// Whether any automatic session is still on its first login attempt.
     pub fn is_coming_up(&self) -> bool {
         self.startup().is_some_and(Startup::is_new)
     }
 
-    /// Ends all that was made in a life up to `last`; an error where something of it is left.
+    /// Ends all sessions and attachments of the incarnations up to `last`. Fails if any remain.
     pub fn give_up(&self, last: &Life) -> Result<(), String> {
         if let Some(startup) = self.startup() {
             startup.want(Vec::new());
@@ -70,7 +70,7 @@ impl Running {
         self.sessions().map_or(Ok(()), |sessions| sessions.give_up(last))
     }
 
-    /// The node has another life: logs in as that, to `all` automatic sessions or to those that are being tried.
+    /// Logs in as the node's new incarnation: to `all` automatic sessions, or only to those that are being retried.
     pub fn log_in_again(&self, root: &Root, all: bool) {
         match self.startup() {
             Some(startup) if all => startup.want(self.automatic_sessions(root)),
@@ -79,7 +79,7 @@ impl Running {
         }
     }
 
-    /// What the records want to be there with the node, and what was there when the daemon before this one ended.
+    /// The sessions that their records mark as automatic, and those that existed when the previous daemon exited.
     fn automatic_sessions(&self, root: &Root) -> Vec<Wanted> {
         let mut problems = Vec::new();
         let kept = self.sessions().map(Sessions::kept).unwrap_or_default();
@@ -92,7 +92,7 @@ impl Running {
             let leading = record.leading;
             match record.logins {
                 Ok(logins) => wanted.extend(logins.into_iter().map(|login| {
-                    // What was there beside others comes back beside them.
+                    // Restore a session that existed before, even if the target has another session.
                     let was_there = Place::of(&login.connect).is_some_and(|place| kept.contains(&place));
                     Wanted { login, leading: leading && !was_there }
                 })),
@@ -123,7 +123,7 @@ struct Session {
     force: bool,
 }
 
-/// A refusal of the engine as the control socket carries it.
+/// Converts an engine error to a control socket failure.
 fn refusal(error: &Error) -> Failure {
     let kind = serde_json::to_value(error.kind).ok();
     let kind = kind.as_ref().and_then(|k| k.as_str()).unwrap_or("other");
@@ -154,7 +154,7 @@ impl Part for Initiator {
         let sessions = Sessions::start(context, attached).context("the initiator cannot be started")?;
         let login = Arc::clone(&sessions);
         let startup = Startup::start(move |wanted| login.login_at_start(wanted))?;
-        // Nobody else sets them.
+        // This cannot fail, because nothing else sets it.
         let _ = running.parts.set((sessions, startup));
         Ok(())
     }
@@ -183,7 +183,7 @@ impl Part for Initiator {
             "iscsi.discover" => engine.discover(&question.body::<Connect>()?).map(answer),
             "iscsi.login" => {
                 let login: Login = question.body()?;
-                // Who logs in by hand, and out again, does not want it a third time.
+                // Cancel any pending automatic login. Otherwise, it could log in again after a manual login and logout.
                 running.startup().inspect(|startup| startup.forget(&login.connect));
                 sessions.login(&login).map(answer)
             }

@@ -1,4 +1,4 @@
-//! The initiator of the node: its sessions, and what becomes of their disks.
+//! Manages the initiator's sessions, and attaches and detaches their disks.
 //!
 //! ```text
 //!   login ─▶ engine ─▶ disks in the registry ─▶ LUNs that missed them ─▶ attached, unless the record says no
@@ -26,38 +26,38 @@ use crate::node::context::{Context, names_of};
 use crate::node::membership::Membership;
 use crate::node::target;
 
-/// News of disks that wait to be looked at. A disk whose news find no room is seen by the next login or rescan.
+/// The capacity of the disk event queue. If an event is dropped, the next login or rescan finds the disk.
 const NEWS_MAX: usize = 4096;
 
-/// How long disks may take over the last flush before a logout. `iscsiadm` waits little longer for all of it.
+/// The timeout for the final flush before a logout. `iscsiadm`'s timeout for the whole logout is only slightly longer.
 const FLUSH_MAX: Duration = Duration::from_secs(5);
 
-/// See the module.
+/// The initiator engine, with the state that connects its disks to the rest of the node.
 pub struct Sessions {
     initiator: Initiator,
     kept: Kept,
     root: Root,
     registry: Arc<Registry>,
     attached: Arc<Attached>,
-    /// Its units may stand on disks of these sessions.
+    /// The target, whose LUNs may be backed by disks of these sessions.
     target: Arc<target::Running>,
     mounts: Arc<gfs2_fs::Mounts>,
-    /// As whom they log in.
+    /// Provides the incarnation with which sessions log in.
     membership: Arc<Membership>,
-    /// What becomes of the disks of a session; by what makes a session another one.
+    /// The disk policy of each session.
     policies: Mutex<BTreeMap<Key, DiskPolicy>>,
-    /// What happens to disks from now on is this daemon's end, and no news.
+    /// Set at shutdown, after which disk events are ignored.
     stopping: AtomicBool,
 }
 
-/// What becomes of the disks of a session.
+/// How a session's disks are attached.
 #[derive(Clone, Debug)]
 struct DiskPolicy {
-    /// They are attached, in the end.
+    /// Whether to attach the disks at all.
     attach: bool,
-    /// At once, and not at a rescan alone.
+    /// Whether to attach them as soon as they appear, rather than only on a rescan.
     scan: bool,
-    /// Those that were: one that somebody detached by hand stays so.
+    /// The disks that were attached before. If one is detached manually, it stays detached.
     attached: BTreeSet<String>,
 }
 
@@ -67,33 +67,33 @@ impl Default for DiskPolicy {
     }
 }
 
-/// What tells sessions apart: target, portal, iface, qualifier.
+/// Identifies a session by its target, portal, iface and qualifier.
 type Key = (Option<String>, String, u16, String, u16);
 
 fn key(c: &Connect) -> Key {
     (c.target.clone(), c.host.clone(), c.port, c.iface.clone(), c.qualifier)
 }
 
-/// The answer to a login.
+/// The reply to a login request.
 #[derive(Debug, Serialize)]
 pub struct LoggedIn {
-    /// The session's number.
+    /// The session ID.
     pub sid: Sid,
-    /// Its disks as block devices.
+    /// The block devices of the session's disks.
     pub attached: Vec<Attachment>,
-    /// Disks that could not be attached, and why.
+    /// The errors for disks that could not be attached.
     pub problems: Vec<String>,
 }
 
 impl Sessions {
-    /// Starts the engine on the node's thread.
+    /// Starts the engine on the node's reactor.
     pub fn start(context: &Context, attached: Arc<Attached>) -> std::io::Result<Arc<Sessions>> {
         let (tell, news) = sync_channel(NEWS_MAX);
         let membership = context.state::<Membership>();
         let hears = Arc::clone(&membership);
         let registry = Arc::clone(&context.registry);
         let mut initiator = Initiator::start(&context.home, registry, move |change| match change {
-            // It does not wait for disks that are being attached.
+            // Handle this directly, so that it does not queue behind disks that are being attached.
             Change::Fenced { life } => {
                 hears.refused(&life);
             }
@@ -121,28 +121,28 @@ impl Sessions {
         lock(&self.policies)
     }
 
-    /// Those that the next daemon makes again.
+    /// The sessions that the next daemon will restore.
     pub fn kept(&self) -> Vec<Place> {
         self.kept.places()
     }
 
-    /// Why the next daemon would not know them.
+    /// The error, if the list of sessions could not be persisted.
     pub fn forgotten(&self) -> Option<String> {
         self.kept.problem()
     }
 
-    /// The engine.
+    /// The initiator engine.
     pub fn engine(&self) -> &Initiator {
         &self.initiator
     }
 
-    /// Logs in; where the record wants it, the session's disks are block devices before this returns.
+    /// Logs in. If the record requests it, the session's disks are attached before this returns.
     pub fn login(&self, login: &Login) -> Result<LoggedIn, Error> {
         let Login { connect, attach, scan } = login;
         let policy = DiskPolicy { attach: *attach, scan: *scan, attached: BTreeSet::new() };
         let before = self.policies().insert(key(connect), policy);
         let sid = self.initiator.login_as(connect, self.membership.for_session()?).inspect_err(|e| {
-            // The session that is there keeps its own.
+            // The existing session keeps its policy.
             if let Some(before) = before.filter(|_| e.kind == ErrorKind::SessionExists) {
                 self.policies().insert(key(connect), before);
             }
@@ -159,13 +159,13 @@ impl Sessions {
         Ok(done)
     }
 
-    /// Logs in at the start of the node.
+    /// Performs an automatic login at node startup.
     pub fn login_at_start(&self, wanted: &Wanted) -> Result<(), Error> {
         let target = &wanted.login.connect.target;
         if wanted.leading && self.initiator.sessions()?.iter().any(|s| s.connect.target == *target) {
             return Ok(());
         }
-        // Its record may have been changed or deleted since the last attempt.
+        // The record may have been changed or deleted since the last attempt.
         let place = Place::of(&wanted.login.connect);
         let login = match place.as_ref().map(|place| place.read(&self.root)) {
             Some(Ok(None)) => {
@@ -192,7 +192,7 @@ impl Sessions {
         Ok(disks)
     }
 
-    /// Looks for new units of a session; their disks are block devices before this returns, where its record wants that.
+    /// Scans a session for new LUNs. If the record requests it, they are attached before this returns.
     pub fn rescan(&self, sid: Sid) -> Result<(), Error> {
         self.initiator.rescan(sid)?;
         let policy = self.policy_of(sid);
@@ -204,7 +204,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// Gives a disk that is there to those who want it by themselves.
+    /// Offers a new disk to the LUNs and attachments that are waiting for it, and attaches it if the policy says so.
     fn offer(&self, device: &str, sid: Sid) -> Option<Result<Attachment, attachments::Error>> {
         let policy = self.policy_of(sid);
         self.give(device, sid, policy.attach && policy.scan)
@@ -224,10 +224,10 @@ impl Sessions {
         attached
     }
 
-    /// Logs out. Refused while a disk that would lose its last path is in use, unless forced.
+    /// Logs out. Unless `force` is set, this fails if a disk that would lose its last path is in use.
     pub fn logout(&self, sid: Sid, force: bool) -> Result<(), Error> {
         let session = self.initiator.sessions()?.into_iter().find(|s| s.sid == sid);
-        // The last path: others of the same session do not count.
+        // Find the disks that have no path through another session.
         let mut last = self.disks_of(sid)?;
         last.retain(|d| d.paths.iter().all(|p| p.sid == sid));
         if !force {
@@ -239,7 +239,7 @@ impl Sessions {
         let answering = if is_up { self.attached.flush(&attached, FLUSH_MAX) } else { Vec::new() };
         for a in &attached {
             if let Err(e) = self.detach_for_logout(a, answering.contains(&a.name), force) {
-                // Somebody opened it just now. What was detached comes back.
+                // The disk was opened just now. Reattach the disks that were already detached.
                 attached.iter().for_each(|a| self.attached.restore(a));
                 return Err(Error { kind: ErrorKind::Busy, message: e.to_string() });
             }
@@ -253,8 +253,9 @@ impl Sessions {
         Ok(())
     }
 
-    /// Detaches a disk before its session ends; an error where it is in use after all. One that does not answer would hold up
-    /// the logout by its last flush: it is detached by force, since nobody uses it, or the logout is forced too.
+    /// Detaches a disk before its session ends, and fails if the disk turns out to be in use. An unresponsive disk is
+    /// force-detached, because its final flush would delay the logout. That is safe because the disk is unused or the logout is
+    /// forced.
     fn detach_for_logout(
         &self,
         a: &Attachment,
@@ -288,7 +289,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// Ends everything that was made in a life up to `last`; an error where something of it is left.
+    /// Ends all sessions and attachments of the incarnations up to `last`. Fails if any remain.
     pub fn give_up(&self, last: &Life) -> Result<(), String> {
         self.kept.clear();
         let ended = self.initiator.end_lives(last).map_err(|e| e.to_string())?;
@@ -296,7 +297,7 @@ impl Sessions {
         if ended { Ok(()) } else { Err("an iSCSI session of its last life has not ended".into()) }
     }
 
-    /// What becomes of the disks of `sid`.
+    /// The disk policy of session `sid`.
     fn policy_of(&self, sid: Sid) -> DiskPolicy {
         let mut found = DiskPolicy::default();
         self.change_policy(sid, |policy| found = policy.clone());
@@ -318,21 +319,21 @@ impl Sessions {
                     tracing::error!("{device} is not attached: {e}");
                 }
             }
-            // What fails is logged, and keeps the node from saying that it gave everything up.
+            // A failure is logged, and keeps the node from reporting that it has released everything.
             Change::Went { fenced: true, .. } => drop(self.attached.detach_lost()),
             Change::Went { device, fenced: false } => {
-                // Another one may come under its name.
+                // A different disk may appear under the same name.
                 for policy in self.policies().values_mut() {
                     policy.attached.remove(&device);
                 }
                 self.went(&device);
             }
-            // Told already.
+            // Already handled in the engine's callback.
             Change::Fenced { .. } => {}
         }
     }
 
-    /// A disk is gone, and its block device with it, unless somebody uses that: by force, since its last flush reaches nobody.
+    /// Detaches a removed disk unless it is in use. The detach is forced, because a final flush cannot succeed.
     fn went(&self, device: &str) {
         if self.attached.in_use(device).is_none()
             && let Err(e) = self.attached.detach(device, true)
@@ -340,18 +341,18 @@ impl Sessions {
         {
             tracing::error!("{device} is gone: {e}");
         }
-        // It says by whom the rest is used, and forgets what failed.
+        // This reports the user of a disk that is still attached, and clears any recorded attach failure.
         self.attached.went(device);
     }
 
-    /// Logs every session out.
+    /// Logs out all sessions.
     pub fn stop(&self, limit: Duration) {
         self.stopping.store(true, Ordering::Release);
         self.initiator.stop(limit);
     }
 }
 
-/// What is lost of these.
+/// Describes the sessions and paths that have failed.
 pub fn degraded(sessions: &[SessionView], disks: &[DiskView]) -> Vec<String> {
     let lost = sessions.iter().filter(|s| !s.is_logged_in()).map(|s| {
         let target = s.connect.target.as_deref().unwrap_or("a discovery");

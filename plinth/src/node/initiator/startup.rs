@@ -1,7 +1,7 @@
-//! Sessions that come up with the node: records with `node.startup = automatic` or `onboot`.
+//! Automatic logins at node startup, for records with `node.startup = automatic` or `onboot`.
 //!
-//! Each is tried until it is there, with growing pauses; a few at a time, so that a portal that does not answer does not hold
-//! up the others.
+//! Each login is retried with increasing delays until it succeeds. Several run concurrently, so that an unresponsive portal does
+//! not delay the others.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -9,17 +9,17 @@ use std::time::{Duration, Instant};
 use initiator_adm::startup::{Login, Place};
 use initiator_engine::api::{Connect, Error, ErrorKind};
 
-/// Logins that are tried at a time.
+/// The number of concurrent logins.
 const WORKERS: usize = 4;
-/// First and longest pause between two attempts.
+/// The initial and maximum delay between attempts.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-/// A session to be.
+/// A session to establish.
 #[derive(Clone, Debug)]
 pub struct Wanted {
-    /// What its record said at the daemon's start.
+    /// The login parameters from the record, as read at daemon startup.
     pub login: Login,
-    /// Of those with it, one session to a target is enough (`node.leading_login`).
+    /// `node.leading_login`: among the records that set it, one session per target is enough.
     pub leading: bool,
 }
 
@@ -37,12 +37,12 @@ struct Waiting {
     pause: Duration,
     attempts: u32,
     why: Option<String>,
-    /// A worker has it.
+    /// Whether a worker is currently trying it.
     trying: bool,
 }
 
 impl Waiting {
-    /// One session to the target is enough for both.
+    /// Whether one session to the target satisfies both.
     fn shares(&self, other: &Waiting) -> bool {
         self.id != other.id
             && self.wanted.leading
@@ -58,12 +58,12 @@ struct List {
     stopped: bool,
 }
 
-/// See the module.
+/// The queue of pending automatic logins.
 #[derive(Clone, Debug, Default)]
 pub struct Startup(Arc<(Mutex<List>, Condvar)>);
 
 impl Startup {
-    /// Starts the workers. `login` makes a session, and may take as long as it does.
+    /// Starts the workers. `login` establishes a session, and may block for any length of time.
     pub fn start(
         login: impl Fn(&Wanted) -> Result<(), Error> + Send + Sync + 'static,
     ) -> std::io::Result<Startup> {
@@ -80,11 +80,11 @@ impl Startup {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tries these now. They replace what waited before.
+    /// Replaces the pending logins with `wanted`, and tries them immediately.
     pub fn want(&self, wanted: Vec<Wanted>) {
         let next = Instant::now();
         let mut list = self.list();
-        // What a worker has at the moment ends as it does, and is not tried again.
+        // An attempt that is in progress runs to completion, but is not retried.
         list.waiting.clear();
         for wanted in wanted {
             let id = list.next_id;
@@ -102,25 +102,25 @@ impl Startup {
         self.0.1.notify_all();
     }
 
-    /// Tries no more to make this session.
+    /// Cancels the pending login for this session.
     pub fn forget(&self, session: &Connect) {
         let place = Place::of(session);
         self.list().waiting.retain(|w| Place::of(&w.wanted.login.connect) != place);
     }
 
-    /// Tries again now what waits for its next attempt.
+    /// Retries all pending logins immediately.
     pub fn retry_now(&self) {
         let now = Instant::now();
         self.list().waiting.iter_mut().for_each(|w| (w.next, w.pause) = (now, PAUSE.0));
         self.0.1.notify_all();
     }
 
-    /// Whether some were not tried yet, or are being tried for the first time.
+    /// Whether any login has not finished its first attempt.
     pub fn is_new(&self) -> bool {
         self.list().waiting.iter().any(|w| w.attempts == 0)
     }
 
-    /// Sessions that are not there yet, and why.
+    /// The sessions that are still missing, with the reason.
     pub fn missing(&self) -> Vec<String> {
         let list = self.list();
         let tried = list.waiting.iter().filter(|w| w.attempts > 0);
@@ -136,7 +136,7 @@ impl Startup {
             .collect()
     }
 
-    /// Tries nothing more.
+    /// Stops all further attempts.
     pub fn stop(&self) {
         self.list().stopped = true;
         self.0.1.notify_all();
@@ -149,7 +149,7 @@ impl Startup {
         }
     }
 
-    /// The next that is due, marked as being tried; none at the end.
+    /// Waits for the next login that is due, and marks it as in progress. Returns `None` after `stop`.
     fn take(&self) -> Option<(u64, Wanted)> {
         let mut list = self.list();
         while !list.stopped {

@@ -1,4 +1,4 @@
-//! `ocf:plinth:LVS`: the virtual addresses behind it come to a node only when its director is ready for their connections.
+//! `ocf:plinth:LVS`: delays the virtual addresses that follow it until this node's director is ready for their connections.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,12 +12,12 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 pub struct Agent {
     pub root: Root,
-    /// None: it has not started yet.
+    /// Returns the load balancer engine, or `None` if it has not started yet.
     pub engine: Box<dyn Fn() -> Option<Arc<Engine>> + Send + Sync>,
 }
 
 impl Agent {
-    /// Until the director is there, and ready if that `is_wanted`.
+    /// Waits until the director is running and, if `is_wanted` is set, until it is ready.
     fn wait(&self, call: &Call, is_wanted: bool) -> Result<(), Outcome> {
         let (began, limit) = (Instant::now(), Duration::from_millis(call.timeout_ms));
         while began.elapsed() < limit {

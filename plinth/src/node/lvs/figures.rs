@@ -10,7 +10,7 @@ use crate::node::metrics::{Labels, counter, gauge};
 
 type Count = fn(&Counters) -> u64;
 
-/// As node_exporter calls them.
+/// The counters, with node_exporter's names.
 const COUNTERS: [(&str, &str, Count); 5] = [
     ("connections", "Connections that were begun", |c| c.connections),
     ("incoming_packets", "Packets from clients", |c| c.in_packets),
@@ -115,7 +115,8 @@ fn routers(status: &Status, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result 
     )
 }
 
-/// Not of a kernel's ip_vs: node_exporter has these itself, and sums would count them twice.
+/// Writes the metrics under node_exporter's names. Does nothing for the kernel's ip_vs, because node_exporter already exports
+/// that and sums would count it twice.
 pub fn as_ipvs(status: &Status, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     if status.path.as_ref().is_none_or(|path| path.way == Way::Kernel) {
         return Ok(());

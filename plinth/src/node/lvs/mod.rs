@@ -1,4 +1,4 @@
-//! The load balancer (lvs_engine). Every node has it, and it does nothing before it has a service or a file.
+//! The load balancer (lvs_engine). It runs on every node, but is idle until it has a service or a configuration file.
 
 mod agent;
 mod figures;
@@ -21,21 +21,22 @@ use super::part::Part;
 use super::question::{Question, answer, done};
 use super::status::{Problems, Status};
 
-/// In the status of the node.
+/// The maximum number of load balancer problems in the node's status.
 const PROBLEMS_MAX: usize = 10;
 
 const SERVICES_A_LINE: usize = 16;
 
-/// The part.
+/// The subsystem that runs the load balancer.
 pub struct Lvs;
 
-/// Some of its metrics, under the names of node_exporter's collector for ip_vs.
+/// Exports some of the load balancer's metrics under the names of node_exporter's ip_vs collector.
 pub struct AsIpvs;
 
 #[derive(Default)]
 struct Slot {
     engine: OnceLock<Arc<Engine>>,
-    /// Its start has read the files; all later readings are for SIGHUP.
+    /// Set by the first `read_files`, which is skipped because the engine read the files at startup. Later calls come from
+    /// SIGHUP.
     has_read: OnceLock<()>,
 }
 
@@ -43,14 +44,14 @@ fn engine(context: &Context) -> Option<Arc<Engine>> {
     context.state::<Slot>().engine.get().cloned()
 }
 
-/// `ocf:plinth:LVS`
+/// Creates the agent `ocf:plinth:LVS`.
 pub fn agent(context: &Arc<Context>) -> Arc<dyn BuiltIn> {
     let weak = Arc::downgrade(context);
     let engine = Box::new(move || engine(&*weak.upgrade()?));
     Arc::new(agent::Agent { root: context.root.clone(), engine })
 }
 
-/// A large table is too long for one line.
+/// Sends the services in chunks, because a large table does not fit in one line.
 fn tell(services: &[impl serde::Serialize], question: &mut Question<'_>) {
     services.chunks(SERVICES_A_LINE).for_each(|piece| question.tell(piece));
 }

@@ -1,4 +1,4 @@
-//! What the director needs of the node and its cluster.
+//! The director's interface to the node and its cluster.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Once, Weak};
@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use crate::node::context::Context;
 use crate::node::ha_target;
 
-/// For the address of a node's name.
+/// The timeout for resolving a node's name.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 pub struct Neighbours {
@@ -28,7 +28,7 @@ impl Neighbours {
 }
 
 impl lvs_engine::Node for Neighbours {
-    /// Not the cluster's key itself: that has other work.
+    /// Derives a key from the cluster key, which is not used directly because it has other purposes.
     fn key(&self) -> Result<Option<Vec<u8>>, String> {
         if self
             .root
