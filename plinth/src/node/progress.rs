@@ -1,4 +1,5 @@
-//! The daemon's own part in the health verdict: its main reactor thread, a status that does not hang, and the metrics.
+//! The daemon's own health reporting: a probe for its main reactor thread, a status request that cannot hang, and the health
+//! metrics.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,12 +17,12 @@ use super::metrics::gauge;
 
 /// How often the reactor thread is asked to respond.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
-/// No call of a reactor thread waits for a disk, so this is far more than a busy machine needs.
+/// A reactor never blocks on a disk, so this is far more than even a busy host needs.
 const REACTOR_STALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Status requests that may be waiting for a stuck subsystem.
+/// The maximum number of status requests that may be waiting for a stuck subsystem.
 const COLLECTORS_MAX: usize = 16;
 
-/// Starts the thread that keeps the probe of the main reactor thread current.
+/// Starts the thread that pings the main reactor and updates its probe.
 pub fn watch_reactor(context: &Arc<Context>) -> std::io::Result<()> {
     let probe = Probe::new(Subject {
         name: "the daemon's main I/O thread".into(),
@@ -57,7 +58,7 @@ impl Collectors {
         !lock(&self.stuck_in).is_empty()
     }
 
-    /// The result of `collect`, or the step that it did not finish in time. `collect` announces each step.
+    /// Returns the result of `collect`, or the name of the step that timed out. `collect` announces each step.
     pub fn run<T: Send + 'static>(
         &self,
         timeout: Duration,
@@ -83,7 +84,7 @@ impl Collectors {
     }
 }
 
-/// Writes the verdict.
+/// Writes the health verdict as metrics.
 pub fn metrics(encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     // Several threads may each have a probe for one subject.
     let mut subjects = BTreeMap::<String, (bool, Duration)>::new();

@@ -1,7 +1,7 @@
-//! NBD exports and images of Ceph (`remote`).
+//! NBD exports and Ceph images (`remote`).
 //!
-//! LUNs, replicas and attachments open theirs by themselves. PVs are found by looking at all devices, so a disk can be *added*: then it is
-//! in the registry, for the next daemon too, until somebody removes it.
+//! LUNs, replicas and attachments open their remote disks themselves. PVs, however, are found by scanning all devices, so a disk
+//! can also be *added*. It then stays in the registry, across daemon restarts, until it is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,30 +23,30 @@ use super::status::{Problems, Status};
 use super::users::{OfRemote, spellings};
 use super::{attachments, replicas, target, volumes};
 
-/// Gives a list of [`Line`].
+/// Returns a list of [`Line`].
 pub const LIST: &str = "remote.list";
-/// Takes the name.
+/// Removes the added disk with the given name.
 pub const REMOVE: &str = "remote.remove";
 
 const KEPT: &str = "/var/lib/plinth/remotes.json";
-/// Between two attempts to open what is missing.
+/// The delay between attempts to open missing disks.
 const AGAIN: Duration = Duration::from_secs(2);
 
-/// The part.
+/// The subsystem that manages remote disks.
 pub struct Remotes;
 
 /// A remote disk that is open, or should be.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Line {
-    /// Its name.
+    /// The disk's name.
     pub name: String,
-    /// It stays until somebody removes it.
+    /// Whether the disk was added, and so stays until it is removed.
     pub added: bool,
-    /// None where it is not open.
+    /// `None` if the disk is not open.
     pub size_bytes: Option<u64>,
-    /// Why it does not work.
+    /// The error, if the disk does not work.
     pub trouble: Option<String>,
-    /// What stands on it.
+    /// The devices and services that use the disk.
     pub users: Vec<String>,
 }
 
@@ -61,9 +61,9 @@ impl state::Stored for Kept {
 
 #[derive(Default)]
 struct State {
-    /// None until the file is read.
+    /// `None` until the file has been read.
     kept: Mutex<Option<Kept>>,
-    /// Why disks are not open that are waited for.
+    /// The last error of each wanted disk that could not be opened.
     missing: Mutex<BTreeMap<String, String>>,
     is_ending: AtomicBool,
 }
@@ -73,7 +73,7 @@ impl State {
         lock(&self.kept).clone().unwrap_or_default().added
     }
 
-    /// Writes the file as `change` has it, and then does `then`.
+    /// Applies `change` and persists the result, and then calls `then` under the same lock.
     fn change(
         &self,
         context: &Context,
@@ -109,14 +109,14 @@ fn all_users(context: &Context, name: &str) -> Vec<String> {
     attached.map(|a| a.path.display().to_string()).chain(users(context, name)).collect()
 }
 
-/// Puts an added disk into the registry, in the place of one that its cluster refuses.
+/// Registers an added disk, replacing an earlier instance that its cluster rejects.
 fn register(context: &Context, name: &str, disk: &Arc<remote::Disk>) {
     attachments::attached(context).iter().for_each(|attached| attached.leave(name));
     if context.registry.get(name).is_some_and(|old| !std::ptr::addr_eq(Arc::as_ptr(&old), Arc::as_ptr(disk)))
     {
         context.registry.remove(name);
     }
-    // It may be there already.
+    // The disk may already be registered.
     let _ = context.registry.insert(name, Arc::clone(disk) as _);
 }
 
@@ -169,7 +169,7 @@ fn list(context: &Context) -> Vec<Line> {
     added.iter().cloned().chain(others).map(line).collect()
 }
 
-/// Opens what was added, or is attached, and is not there. Until the daemon ends.
+/// Keeps trying to open missing disks that are added or attached, until the daemon exits.
 fn bring_back(context: &Weak<Context>) {
     while let Some(context) = context.upgrade() {
         let (state, attached) = (context.state::<State>(), attachments::attached(&context));

@@ -1,4 +1,5 @@
-//! Rights of this node to volumes of groups that have no locks of their own: locks of the cluster, while the node is in one.
+//! Exclusive rights to volumes whose groups have no locking of their own. While the node is in a cluster, each right is a cluster
+//! lock.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,19 +15,19 @@ use super::context::Context;
 use super::locks;
 use super::membership::Membership;
 
-/// Where they are.
+/// The lockspace of these locks.
 const LOCKSPACE: &str = "plinth_volumes";
-/// Each change of members suspends a node for a moment.
+/// How long to tolerate a suspension. Every membership change suspends a node briefly.
 const SUSPENDED_MAX: Duration = Duration::from_secs(5);
-/// How long the members of a quorate cluster may take to say what they have.
+/// How long the members of a quorate cluster may take to report their locks.
 const JOIN: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
 struct Rights {
-    /// The locks, by the names of the rights.
+    /// The lock ID of each right, by name.
     locks: Mutex<BTreeMap<String, u64>>,
-    /// Since when a thread waits for the lockspace: that may take as long as the cluster has no quorum.
+    /// When a background thread started to join the lockspace. That can take as long as the cluster lacks quorum.
     joining: Mutex<Option<Instant>>,
 }
 
@@ -34,7 +35,7 @@ fn gives(lock: u64) -> GivesUp {
     GivesUp { lockspace: LOCKSPACE.to_owned(), lock, value: None }
 }
 
-/// Comes to the lockspace. Volumes of other groups wait behind that: so it is waited for only while it is to be expected.
+/// Joins the lockspace. This delays the volumes of other groups, so it waits only while the join can be expected to succeed.
 fn join(context: &Context, manager: &Arc<Locks>, rights: &Arc<Rights>) -> Result<(), String> {
     let space = || manager.lockspaces().unwrap_or_default().into_iter().find(|space| space.name == LOCKSPACE);
     if space().is_some_and(|space| space.is_joined && space.is_quorate) {
@@ -73,10 +74,11 @@ fn join(context: &Context, manager: &Arc<Locks>, rights: &Arc<Rights>) -> Result
     }
 }
 
-/// Takes a right, unless this node has it, and waits so long for who has. Out of a cluster there is nobody to ask.
+/// Acquires a right unless this node already holds it, waiting up to `patience` for the current holder. Outside a cluster, it
+/// always succeeds.
 ///
 /// # Errors
-/// Who has it, in words.
+/// A message that names the holder, or says why the right is unavailable.
 pub fn take(context: &Arc<Context>, name: &str, patience: Duration) -> Result<(), String> {
     if matches!(context.state::<Membership>().for_session(), Ok(None)) {
         return Ok(());
@@ -89,7 +91,7 @@ pub fn take(context: &Arc<Context>, name: &str, patience: Duration) -> Result<()
         if matches!(manager.wait_for_loss(&gives(known), Duration::ZERO), Ok(false)) {
             return Ok(());
         }
-        // A lock that this node still has would be in its own way.
+        // Release the old lock, because it would block this node's own new request.
         let _ = manager.unlock(&gives(known));
         lock(&rights.locks).remove(name);
     }
@@ -118,7 +120,7 @@ pub fn take(context: &Arc<Context>, name: &str, patience: Duration) -> Result<()
     Ok(())
 }
 
-/// Gives it up.
+/// Releases a right.
 pub fn give_back(context: &Arc<Context>, name: &str) {
     let Some(known) = lock(&context.state::<Rights>().locks).remove(name) else { return };
     if let Err(e) = locks::manager(context).map(|manager| manager.unlock(&gives(known))) {

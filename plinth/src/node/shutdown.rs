@@ -1,5 +1,5 @@
-//! When the whole machine ends, no next daemon comes for the disks that are still mounted. systemd unmounts what is `_netdev` before
-//! this daemon ends, and all else after it, when nobody answers any more: so that is done here.
+//! Unmounts attached disks when the host shuts down, because no later daemon will serve them. systemd unmounts `_netdev` file
+//! systems before this daemon stops, but all others afterwards, when their devices no longer respond.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use service::program::{Ended, Program, ProgramError};
 use super::attachments;
 use super::context::Context;
 
-/// As long as systemd gives the programs that use them to end.
+/// The time that systemd gives the file systems' users to exit.
 const PATIENCE: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -24,10 +24,10 @@ fn machine_ends() -> bool {
     run("systemctl", &["is-system-running"]).is_ok_and(|ended| ended.last(100).trim() == "stopping")
 }
 
-/// Unmounts what lies on attached disks, if systemd runs this daemon and is ending the machine.
+/// Unmounts the file systems on attached disks, if systemd runs this daemon and is shutting the host down.
 pub fn unmount(context: &Context) {
     let Some(attached) = attachments::attached(context) else { return };
-    // One that waits for its device would hang.
+    // Skip attachments that are waiting for their device, because the unmount would hang.
     let disks = || attached.list().into_iter().filter(|a| !a.waiting);
     let places = || disks().flat_map(|a| attach::usage::places(&a.path)).collect::<Vec<PathBuf>>();
     if std::env::var_os("NOTIFY_SOCKET").is_none() || places().is_empty() || !machine_ends() {
@@ -41,7 +41,7 @@ pub fn unmount(context: &Context) {
                 Ok(ended) if ended.status.success() => {
                     tracing::info!("{place} is unmounted: the machine ends");
                 }
-                // Its users are being ended.
+                // The file system's users are still being terminated.
                 _ => std::thread::sleep(PAUSE),
             }
         }

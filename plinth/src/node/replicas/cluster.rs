@@ -1,4 +1,5 @@
-//! Replicated devices in a cluster: the group in which their nodes say who goes on, and what follows for those who use the devices.
+//! Replicated devices in a cluster: the group through which nodes decide which replica continues, and the effects on the devices'
+//! users.
 //!
 //! ```text
 //!   cluster ─ News ─▶ ┌ "replica-cluster" ┐ ─ Word ─▶ replicator ─▶ the device's door
@@ -29,9 +30,9 @@ use crate::node::membership::Membership;
 
 /// The group of all nodes with a replicator.
 const GROUP: &str = "replicas";
-/// Until a cluster that is not there yet is looked for again.
+/// The retry delay while this node is not in its cluster yet.
 const AGAIN: Duration = Duration::from_secs(1);
-/// How long the cluster's thread may take for a message.
+/// The timeout for passing a message to the cluster thread.
 const SEND: Duration = Duration::from_secs(5);
 
 enum Input {
@@ -42,7 +43,7 @@ enum Input {
     Stop,
 }
 
-/// This node's cluster, as the replicator sees it.
+/// The replicator's interface to this node's cluster.
 pub struct Link {
     peers: Peers,
     group: RwLock<Option<Arc<Group>>>,
@@ -51,7 +52,7 @@ pub struct Link {
 
 impl Link {
     fn put(&self, input: Input) {
-        // Without a cluster nobody listens.
+        // Without a cluster, there is no receiver.
         let _ = lock(&self.inbox).send(input);
     }
 
@@ -70,7 +71,7 @@ impl Link {
 
 impl Cluster for Link {
     fn has_peer(&self, resource: &str, peer: &Address) -> bool {
-        // Before each try it is asked again, and an error is told then.
+        // Ignore errors. The lookup is repeated before each connection attempt, which reports them.
         let node = self.peers.find(resource, peer).ok().flatten().map(|(node, _)| node);
         if let Some(node) = node {
             self.put(Input::Known(resource.to_owned(), node));
@@ -102,7 +103,7 @@ impl Cluster for Link {
     }
 }
 
-/// The thread, and what it is reached by.
+/// The worker thread and its input queue.
 pub struct Watch {
     pub link: Arc<Link>,
     inputs: Option<Receiver<Input>>,
@@ -110,7 +111,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// What the replicator is started with.
+    /// Creates the link with which the replicator is started. The thread does not run yet.
     pub fn new(root: &Root, membership: Arc<Membership>) -> Watch {
         let (inbox, inputs) = channel();
         let peers = Peers::new(root, membership);
@@ -118,7 +119,7 @@ impl Watch {
         Watch { link: Arc::new(link), inputs: Some(inputs), thread: None }
     }
 
-    /// Starts the thread, where it does not run.
+    /// Starts the thread unless it is already running.
     pub fn start(&mut self, context: &Arc<Context>, replicator: &Arc<Replicator>) -> std::io::Result<()> {
         let Some(inputs) = self.inputs.take() else { return Ok(()) };
         let users = notify::start(Arc::downgrade(context), Arc::clone(replicator))?;
@@ -141,10 +142,10 @@ impl Watch {
         Ok(())
     }
 
-    /// Gives the devices up, and then the group: the others go on at once.
+    /// Demotes the devices and then leaves the group, so that the other nodes continue immediately.
     pub fn stop(self) {
         self.link.put(Input::Stop);
-        // A panic of it was logged.
+        // A panic in the thread has already been logged.
         let _ = self.thread.map(JoinHandle::join);
     }
 }
@@ -163,7 +164,7 @@ impl Worker {
     fn run(mut self, inputs: &Receiver<Input>) {
         let mut group: Option<Arc<Group>> = None;
         loop {
-            // Most nodes have no such resource, and nothing to wait for.
+            // Most nodes have no clustered resource, and need not join the group.
             let needed = self.referee.has_resources();
             if group.is_none() && needed {
                 group = self.join();
@@ -203,7 +204,7 @@ impl Worker {
         }
     }
 
-    /// Becomes a member, as soon as this node is in its cluster.
+    /// Joins the group. Returns `None` if this node is not in its cluster yet.
     fn join(&mut self) -> Option<Arc<Group>> {
         let context = self.context.upgrade()?;
         let group = Arc::new(cluster::join(&context, GROUP).ok()?);

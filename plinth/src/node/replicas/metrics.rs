@@ -1,4 +1,4 @@
-//! Replicated devices in figures.
+//! The metrics of replicated devices.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use crate::node::metrics::{Labels, counter, gauge};
 
 type Row<T> = (Labels, T);
 
-/// A figure of each device.
+/// One row per device, with the value that `figure` returns.
 fn rows<'a, T>(
     all: &'a [Resource],
     figure: impl Fn(&Volume) -> Option<T> + 'a,
@@ -23,7 +23,7 @@ fn device(resource: &Resource, volume: &Volume) -> Labels {
     vec![("device", volume.device.clone()), ("resource", resource.name.clone())]
 }
 
-/// The state that a device is in, by its word: its row alone has a 1.
+/// One row per device, with its current state as a label and the value 1.
 fn state<'a>(
     all: &'a [Resource],
     word: impl Fn(&Volume) -> &'static str + 'a,
@@ -36,7 +36,7 @@ fn state<'a>(
     })
 }
 
-/// Writes them.
+/// Writes all replica metrics.
 pub fn write(all: &[Resource], to: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let connected = |v: &Volume| Some(i64::from(v.state.connection >= ConnectionState::Connected));
     gauge(to, "replica_connected", "Whether the device's peer is there", rows(all, connected))?;

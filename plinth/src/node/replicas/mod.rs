@@ -1,5 +1,5 @@
-//! Replicated devices (replicator_engine). Like those of a kernel, they are there until somebody takes them down: the next daemon makes
-//! them again.
+//! Replicated devices (replicator_engine). Like kernel DRBD devices, they exist until they are taken down, so the next daemon
+//! recreates them.
 
 use std::fmt;
 use std::iter;
@@ -37,20 +37,20 @@ mod notify;
 mod peers;
 mod proc;
 
-/// The part.
+/// The subsystem that runs the replicator.
 pub struct Replicas;
 
-/// Where data are kept that were given up after a split brain.
+/// The directory for divergence snapshots, which hold the data discarded after a split brain.
 const KEPT_FOLDER: &str = "/var/lib/plinth/kept";
-/// Where the revision of each disk is recorded, by which a rollback is detected.
+/// The directory that records each disk's revision, which is used to detect a rollback.
 const REVISIONS_DIRECTORY: &str = "/var/lib/plinth/replica-revisions";
-/// What DRBD's users write. Without it there may still be resources of an earlier daemon.
+/// DRBD's configuration files. Even without one, an earlier daemon may have left resources.
 const CONFIGURATION: &[&str] = &["/etc/drbd-84.conf", "/etc/drbd-83.conf", "/etc/drbd.conf"];
-/// How long a device that is to become secondary waits for who has it open.
+/// How long a demotion waits for the device's users to close it.
 const HOLDERS: Duration = Duration::from_secs(3);
-/// What is logged of the words of a handler that failed: the last ones.
+/// How many trailing bytes of a failed handler's output are logged.
 const SAID_BYTES_MAX: usize = 500;
-/// How long a handler may take.
+/// The timeout for a handler.
 const HANDLER_LIMIT: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
@@ -63,12 +63,12 @@ struct Running {
 
 type State = Mutex<Running>;
 
-/// Runs a handler of drbd.conf for a device, by `drbdadm HANDLER minor-N`, as a kernel does.
+/// Runs a drbd.conf handler for a device through `drbdadm HANDLER minor-N`, as the kernel does.
 fn run_handler(root: &Root, name: &str, minor: u32) -> Option<i32> {
     let device = format!("minor-{minor}");
     let arguments = ["drbdadm", name, &device];
     let program = Program {
-        // This program, also where a package has replaced its file since.
+        // This resolves to the running program, even if a package upgrade has replaced its file.
         path: Path::new("/proc/self/exe"),
         arguments: &arguments,
         variables: &[(ROOT_VARIABLE, root.dir().as_os_str()), (handler::ASKS, name.as_ref())],
@@ -84,7 +84,7 @@ fn run_handler(root: &Root, name: &str, minor: u32) -> Option<i32> {
                     "block drbd{minor}: no {name} handler is run: {}",
                     ha_conf::agent::plain(said.trim())
                 );
-                // Who cannot be asked has nothing against a resync, and has fenced or unfenced nobody.
+                // A handler that could not run does not veto a resync, but has not fenced or unfenced anything either.
                 return Some(i32::from(!name.starts_with("before-resync")));
             }
             if !done.status.success() && !said.trim().is_empty() {
@@ -102,7 +102,7 @@ fn run_handler(root: &Root, name: &str, minor: u32) -> Option<i32> {
     }
 }
 
-/// The device that a call gives its disk.
+/// The minor to which a request attaches a disk, if it is an attach request.
 fn attached_minor(request: &Request) -> Option<u32> {
     if let Request::Attach { minor, .. } = request { Some(*minor) } else { None }
 }
@@ -111,7 +111,7 @@ fn minors_of(replicator: &Replicator, resource: &str) -> Vec<u32> {
     replicator.with_kept(|kept| kept.volumes(resource).iter().map(|volume| volume.minor).collect())
 }
 
-/// Refuses to take a device from its users, after a moment in which those who only look at it may go.
+/// Rejects a demotion if the device is still in use, after a short wait for transient users to close it.
 fn held_open(context: &Context, replicator: &Replicator, request: &Request) -> Option<Answer> {
     let minors: Vec<u32> = match request {
         Request::Device { minor, action: Action::Secondary } => vec![*minor],
@@ -142,7 +142,7 @@ fn held_open(context: &Context, replicator: &Replicator, request: &Request) -> O
     }
 }
 
-/// Replicated devices that have the device called `name` for their disk, in words.
+/// The names of the replicated devices whose backing disk is `name`.
 pub fn on(context: &Context, name: &str) -> Vec<String> {
     let replicator = lock(&context.state::<State>()).replicator.clone();
     let kept = replicator.map(|replicator| replicator.kept()).unwrap_or_default();
@@ -151,12 +151,12 @@ pub fn on(context: &Context, name: &str) -> Vec<String> {
     on_it.map(|volume| format!("/dev/drbd{}", volume.minor)).collect()
 }
 
-/// All replicated devices, for whoever looks for PVs.
+/// All replicated devices, for the PV scan.
 pub fn stacked(context: &Context) -> Vec<Stacked> {
     let replicator = lock(&context.state::<State>()).replicator.clone();
     let kept = match replicator {
         Some(replicator) => replicator.kept(),
-        // Those of the daemon before this one are about to come back.
+        // The previous daemon's devices are about to be restored.
         None => Kept::load(&context.root).ok().flatten().unwrap_or_default(),
     };
     let one = |minor: u32| {
@@ -175,7 +175,7 @@ pub fn stacked(context: &Context) -> Vec<Stacked> {
     kept.minors().map(one).collect()
 }
 
-/// Devices that end are no block devices of the machine any more. Nobody has them open.
+/// Detaches the block devices of a resource that is being taken down. They are not in use.
 fn let_go(context: &Context, replicator: &Replicator, request: &Request) {
     let Request::Down { resource } = request else { return };
     for minor in minors_of(replicator, resource) {
@@ -187,7 +187,7 @@ fn let_go(context: &Context, replicator: &Replicator, request: &Request) {
     }
 }
 
-/// A device has its disk: who waits for it gets it, and who waits for versions that are kept of that disk.
+/// Notifies the users that are waiting for a device that now has its disk, or for that disk's divergence snapshots.
 fn came(context: &Context, replicator: &Replicator, minor: u32) {
     let kept = replicator.kept_versions().map(|kept| kept.versions).unwrap_or_default();
     let is_readable = |version: &api::KeptVersion| version.disk.is_some() || version.is_cut_off;
@@ -217,18 +217,18 @@ impl Running {
     }
 }
 
-/// The replicator, where it runs.
+/// The replicator, if it is running.
 pub fn replicator(context: &Context) -> Option<Arc<Replicator>> {
     lock(&context.state::<State>()).replicator.clone()
 }
 
-/// Does what the process `pid` asks for.
+/// Performs a request from the process `pid`.
 pub fn call(context: &Arc<Context>, request: &Request, pid: i32) -> Result<Answer, Failure> {
-    // Somebody asks for a device before there is a configuration: that is as good as one.
+    // Start the replicator on demand, even if there is no configuration file yet.
     Replicas.start(context).map_err(|e| Failure::new("replicator", format!("{e:#}")))?;
     let replicator =
         replicator(context).ok_or_else(|| Failure::new("replicator", "the replicator has ended"))?;
-    // Others are answered meanwhile.
+    // The state is not locked here, so other requests are served in the meantime.
     let answered = held_open(context, &replicator, request).unwrap_or_else(|| {
         let_go(context, &replicator, request);
         let suspends =
@@ -246,17 +246,17 @@ fn link(context: &Context) -> Option<Arc<cluster::Link>> {
     lock(&context.state::<State>()).watch.as_ref().map(|watch| Arc::clone(&watch.link))
 }
 
-/// Whether the peer of a resource was found to be a node of this node's cluster.
+/// Whether a resource's peer has been identified as a node of this cluster.
 pub fn is_of_cluster(context: &Context, resource: &str, peer: &Address) -> bool {
     link(context).is_some_and(|link| link.knows(resource, peer))
 }
 
-/// A secondary without its peer is to be promoted: it asks the cluster for a word, as a primary does that has lost its peer.
+/// Requests the cluster's verdict before promoting a disconnected secondary, just as a primary does after losing its peer.
 pub fn claim(context: &Context, resource: &str) {
     link(context).iter().for_each(|link| link.claim(resource));
 }
 
-/// Answers what changes nothing; a node without a replicator has no resources.
+/// Handles read-only requests. A node without a replicator has no resources.
 fn look(context: &Context, question: &mut Question<'_>) -> Result<Value, Failure> {
     let replicator = lock(&context.state::<State>()).replicator.clone();
     let slow = || Failure::new("replicator", "the replicator does not answer in time");
@@ -287,7 +287,7 @@ fn look(context: &Context, question: &mut Question<'_>) -> Result<Value, Failure
                     replicator.map_or(Some(News::default()), |r| r.begin_news()).ok_or_else(slow)?,
                 );
             };
-            // Nobody who listens keeps the replicator from its end.
+            // Keep only the event log, so that a waiting listener does not delay the replicator's shutdown.
             let log = replicator.map(|r| r.news());
             let limit = Duration::from_millis(wait_ms).min(api::PATIENCE);
             match log {
@@ -301,7 +301,7 @@ fn look(context: &Context, question: &mut Question<'_>) -> Result<Value, Failure
     }
 }
 
-/// Deletes data that were kept, unless somebody looks at them.
+/// Deletes a divergence snapshot, unless it is in use.
 fn drop_version(context: &Context, id: u32) -> Result<Value, Failure> {
     let wrong = |why| Failure::new("replicator", why);
     let replicator = lock(&context.state::<State>()).replicator.clone();
@@ -323,7 +323,7 @@ fn drop_version(context: &Context, id: u32) -> Result<Value, Failure> {
     answer(replicator.drop_version(id).map_err(wrong)?)
 }
 
-/// A resource at a glance.
+/// A one-line summary of a resource.
 fn line(resource: &Resource) -> String {
     let states = resource.volumes.iter().map(|v| format!("{} {}", v.device, v.state.disk));
     let states: Vec<String> = states.collect();
@@ -405,7 +405,7 @@ impl Part for Replicas {
             tracing::error!("{}: {e}: programs that read /proc/drbd find nothing", proc::FILE);
         }
         running.replicator = Some(Arc::clone(&replicator));
-        // Disks may have grown since.
+        // The disks may have grown since the last save.
         running.save(&context.root);
         drop(running);
         minors.into_iter().for_each(|minor| came(context, &replicator, minor));
@@ -467,7 +467,7 @@ impl Part for Replicas {
             }
             (running.watch.take(), running.replicator.take())
         };
-        // It gives the devices of the cluster up, which needs the replicator.
+        // Stop the watch first, because it needs the replicator to demote the clustered devices.
         watch.into_iter().for_each(Watch::stop);
         if let Some(replicator) = replicator {
             replicator.stand_down(limit / 2);

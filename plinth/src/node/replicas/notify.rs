@@ -13,7 +13,7 @@ use super::backlog::Backlog;
 use crate::node::context::Context;
 use crate::node::{attachments, target};
 
-/// What has happened to a device. See [`replicator_engine::cluster::Happened`].
+/// An event on a device. See [`replicator_engine::cluster::Happened`].
 #[derive(PartialEq)]
 pub enum DeviceEvent {
     Appeared { minor: u32 },
@@ -24,7 +24,7 @@ pub enum DeviceEvent {
 
 /// Starts the thread.
 pub fn start(context: Weak<Context>, replicator: Arc<Replicator>) -> std::io::Result<Backlog<DeviceEvent>> {
-    // The attachments of closed devices, to restore them.
+    // The attachments of closed devices, so that they can be restored.
     let mut detached: BTreeMap<String, Attachment> = BTreeMap::new();
     Backlog::start("replica-users", move |event| {
         let Some(context) = context.upgrade() else { return };

@@ -1,5 +1,5 @@
-//! Which nodes of this node's cluster its resources have for peers, by cluster.conf and drbd.conf as they are now, and by what terms the
-//! replicator meets them.
+//! Determines which resources have a cluster node as their peer, from the current cluster.conf and drbd.conf. It also provides
+//! the terms for the replicator's handshake with that node.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -14,15 +14,15 @@ use replicator_conf::Address;
 
 use crate::node::membership::Membership;
 
-/// See the module.
+/// Maps the peers of resources to cluster nodes.
 pub struct Peers {
     root: Root,
     membership: Arc<Membership>,
-    /// What was found last for each resource.
+    /// The last peer address and node found for each resource.
     known: Mutex<BTreeMap<String, (Address, NodeId)>>,
-    /// The last life of each node that is over.
+    /// The latest incarnation of each node that has ended.
     ended: Mutex<BTreeMap<NodeId, Life>>,
-    /// Peers outside this node's cluster that the log has.
+    /// The peers outside this cluster for which a warning has been logged.
     strangers: Mutex<BTreeMap<String, Address>>,
 }
 
@@ -37,8 +37,9 @@ impl Peers {
         }
     }
 
-    /// The node at the other end of a resource, and whether that is new; none: it is no node of this cluster, or there is no cluster.
-    /// An error where that cannot be known: a network whose name service is silent must not make a connection a plain one.
+    /// Returns the node that is a resource's peer, and whether it was newly found. `None` if the peer is not in this cluster, or
+    /// there is no cluster. Fails if that cannot be determined, because a name service outage must not result in an unencrypted
+    /// connection.
     pub fn find(&self, resource: &str, peer: &Address) -> Result<Option<(NodeId, bool)>, String> {
         if !ha_engine::is_configured(&self.root) {
             return Ok(None);
@@ -48,7 +49,7 @@ impl Peers {
             lock(&self.known).get(resource).filter(|(address, _)| address == peer).map(|(_, id)| *id);
         let found = match self.named(&conf, resource, peer) {
             Some(node) => Some(node),
-            // What was true once stays so for as long as the files say nothing else.
+            // Keep an earlier result as long as the files do not contradict it.
             None => match before.filter(|id| conf.nodes.iter().any(|node| node.id == *id)) {
                 Some(node) => Some(node),
                 None => at_address(&conf, peer)?,
@@ -64,17 +65,17 @@ impl Peers {
         Ok(Some((node, before != Some(node))))
     }
 
-    /// Whether [`Peers::find`] has found a node there.
+    /// Whether [`Peers::find`] has found a node at this address.
     pub fn knows(&self, resource: &str, peer: &Address) -> bool {
         lock(&self.known).get(resource).is_some_and(|(address, _)| address == peer)
     }
 
-    /// Whether cluster.conf says `two_node`.
+    /// Whether cluster.conf sets `two_node`.
     pub fn is_two_node(&self) -> bool {
         ha_engine::configured(&self.root).is_ok_and(|conf| conf.cman.two_node)
     }
 
-    /// An admin may have meant a node of the cluster.
+    /// Warns once about a peer outside the cluster, because the administrator may have meant a cluster node.
     fn is_stranger(&self, resource: &str, peer: &Address) {
         if lock(&self.strangers).insert(resource.to_owned(), peer.clone()).as_ref() == Some(peer) {
             return;
@@ -87,17 +88,17 @@ impl Peers {
         );
     }
 
-    /// The node that drbd.conf calls as cluster.conf does, with or without its domain.
+    /// Finds the node whose name in cluster.conf matches the host name in drbd.conf, with or without its domain.
     fn named(&self, conf: &ClusterConf, resource: &str, at: &Address) -> Option<NodeId> {
         let [names, others] = replicator_ctl::host_names(&self.root, resource, at);
         let node = names.iter().find_map(|name| conf.node_of_host(name))?;
-        // `db` may be this cluster's db.north, and its copy lie on db.south.
+        // Reject an ambiguous match: `db` may be this cluster's db.north, while its replica is on db.south.
         let is_exact = names.iter().any(|name| conf.node_named(name) == Some(node));
         let is_other = others.iter().any(|name| conf.node_of_host(name) == Some(node));
         (is_exact || !is_other).then_some(node.id)
     }
 
-    /// How a resource meets that node.
+    /// The handshake terms for a resource's connection to `peer`.
     pub fn terms(&self, resource: &str, local: &Address, peer: NodeId) -> Result<Terms, String> {
         let conf = ha_engine::configured(&self.root).map_err(|e| e.to_string())?;
         let key = ha_engine::read_key(&self.root).map_err(|e| e.to_string())?;
@@ -128,17 +129,18 @@ impl Peers {
         })
     }
 
-    /// Whether an admin allows plain connections with a node that cannot encrypt yet.
+    /// Whether the administrator allows unencrypted connections to a node that cannot encrypt yet.
     pub fn may_be_plain(&self, name: &str) -> bool {
         self.permission(name).is_some_and(|file| file.exists())
     }
 
-    /// An empty file, by the node's name.
+    /// The path of the empty file that grants this permission for the node `name`.
     fn permission(&self, name: &str) -> Option<PathBuf> {
         (!name.contains('/')).then(|| self.root.join(format!("/etc/cluster/{name}.plain")))
     }
 
-    /// That node has shown that it can encrypt: a permission for it is over, and nobody has to remember to take it back.
+    /// Removes a node's permission for unencrypted connections once it has proven that it can encrypt, so that the administrator
+    /// need not remember to.
     pub fn encrypts(&self, node: NodeId) {
         let Ok(conf) = ha_engine::configured(&self.root) else { return };
         let node = conf.nodes.iter().find(|known| known.id == node);
@@ -154,16 +156,16 @@ impl Peers {
         }
     }
 
-    /// The last life of a node that is over.
+    /// The latest incarnation of a node that has ended.
     pub fn ended(&self, node: NodeId) -> Option<Life> {
         lock(&self.ended).get(&node).cloned()
     }
 
-    /// What the cluster says of lives that are over.
+    /// Records the ended incarnations that a cluster event implies.
     pub fn hear(&self, news: &News) {
         match news {
             News::Harmless(life) => self.is_over(life.clone()),
-            // Whoever is started again has ended before.
+            // If a node joins as a new incarnation, all of its earlier ones have ended.
             News::Members(members) => members.joined.iter().for_each(|life| {
                 let incarnation = Incarnation(life.incarnation.0.saturating_sub(1));
                 self.is_over(Life { incarnation, epoch: Epoch(u64::MAX), ..life.clone() });
@@ -181,7 +183,7 @@ impl Peers {
     }
 }
 
-/// The node that has an address, by its names.
+/// Finds the node with a name that resolves to this address.
 fn at_address(conf: &ClusterConf, at: &Address) -> Result<Option<NodeId>, String> {
     let Ok(ip) = at.ip.parse::<IpAddr>() else { return Ok(None) };
     let mut unknown = None;
@@ -258,7 +260,7 @@ mod tests {
         assert_eq!((terms.key.0, terms.ended), ([7; 32], None));
         write(&root, ha_engine::KEY, &[8; 32]);
         assert_eq!(peers.terms("r0", &local, NodeId(2)).unwrap().key.0, [8; 32]);
-        // An admin's word for one node, until that one encrypts.
+        // The administrator's permission applies to one node, until that node encrypts.
         write(&root, "/etc/cluster/bob.plain", b"");
         assert!(
             peers.may_be_plain("bob")
@@ -273,7 +275,7 @@ mod tests {
         assert!(peers.terms("r0", &local, NodeId(2)).is_err_and(|why| why.contains("evicted")));
         peers.membership.begin(&"c/1/4/12".parse().unwrap());
         assert_eq!(peers.terms("r0", &local, NodeId(2)).unwrap().own.to_string(), "alice (c/1/4/12)");
-        // A file that is broken makes no connection a plain one.
+        // A broken file must not result in an unencrypted connection.
         write(&root, ha_engine::KEY, &[8; 31]);
         assert!(peers.terms("r0", &local, NodeId(2)).is_err());
         write(&root, ha_engine::CONFIGURATION, b"<cluster");

@@ -1,4 +1,4 @@
-//! What a kernel's DRBD tells in /proc/drbd, as a file: nobody can add one to /proc.
+//! Provides the contents of the kernel's /proc/drbd as a regular file, because a process cannot add files to /proc.
 
 use std::fs;
 use std::io;
@@ -10,15 +10,15 @@ use std::time::Duration;
 use base::Root;
 use replicator_engine::{Replicator, show};
 
-/// The file, below the root. Its folder is what programs take for /proc (`node_exporter --path.procfs`).
+/// The file's path, relative to the root. Programs can use its directory in place of /proc (`node_exporter --path.procfs`).
 pub const FILE: &str = "/run/plinth/proc/drbd";
-/// How old its counters get while something goes on, and while nothing does. States are there at once.
+/// The maximum age of the counters while devices are busy, and while they are idle. State changes appear immediately.
 const BUSY: Duration = Duration::from_secs(1);
 const IDLE: Duration = Duration::from_secs(5);
 /// The pause after an update, for each byte of the file: about 2 ms for each device.
 const PAUSE_PER_BYTE: Duration = Duration::from_micros(10);
 
-/// Keeps the file up to date for as long as there is `replicator`, and takes it away then.
+/// Keeps the file up to date as long as `replicator` exists, and then removes it.
 pub fn keep(root: &Root, replicator: &Arc<Replicator>) -> io::Result<()> {
     let path = root.join(FILE);
     path.parent().map_or(Ok(()), state::make_dir)?;
@@ -35,23 +35,23 @@ pub fn keep(root: &Root, replicator: &Arc<Replicator>) -> io::Result<()> {
                     Err(e) => tracing::error!("{}: {e}", path.display()),
                 }
             }
-            // The cost of an update grows with the number of devices, so their frequency must shrink.
+            // The cost of an update grows with the number of devices, so updates must become less frequent.
             std::thread::sleep(BUSY.min(PAUSE_PER_BYTE * u32::try_from(last.len()).unwrap_or(u32::MAX)));
             news.read(next, limit);
         }
-        // Where it is gone already, nothing is to be done.
+        // The file may already be gone.
         let _ = fs::remove_file(&path);
     };
     std::thread::Builder::new().name("replica-proc".into()).spawn(body).map(drop)
 }
 
-/// None at the end.
+/// The file's text, or `None` once the replicator has been dropped.
 fn text(replicator: &Weak<Replicator>) -> Option<String> {
     let view = replicator.upgrade()?.view();
     Some(show::proc(&view.unwrap_or_default()))
 }
 
-/// Whoever reads it gets all of the old text or all of the new one.
+/// Replaces the file atomically, so that a reader sees either the old or the new text.
 fn write(path: &Path, text: &str) -> io::Result<()> {
     let new = PathBuf::from(format!("{}.new", path.display()));
     fs::write(&new, text)?;

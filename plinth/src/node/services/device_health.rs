@@ -20,7 +20,7 @@ use crate::node::{attachments, replicas};
 /// How long a stall must outlast its probe's timeout before a monitor fails.
 const STALL_GRACE: Duration = Duration::from_secs(60);
 
-/// For [`ha_agents::Agents::reviewed_by`].
+/// Returns the review function for [`ha_agents::Agents::reviewed_by`].
 pub fn review(context: &Arc<Context>) -> impl Fn(&Call, Outcome) -> Outcome + Send + Sync + use<> {
     let context = Arc::downgrade(context);
     move |call, outcome| {
@@ -30,7 +30,8 @@ pub fn review(context: &Arc<Context>) -> impl Fn(&Call, Outcome) -> Outcome + Se
     }
 }
 
-/// `names` gives the resource's devices and mount points; one that ends with `/` stands for all below it.
+/// Reviews one outcome. `names` returns the resource's devices and mount points; a name that ends with `/` matches everything
+/// below it.
 fn judge(
     call: &Call,
     outcome: Outcome,
@@ -38,7 +39,7 @@ fn judge(
     names: impl FnOnce() -> Vec<String>,
     can_fail_over: impl Fn() -> bool,
 ) -> Outcome {
-    // A start that succeeded on a failed device would be followed by a failing monitor, and so on forever.
+    // Also review starts. Otherwise, a successful start on a failed device and a failing monitor would alternate forever.
     let is_reviewed = matches!(call.operation, Operation::Start | Operation::Monitor);
     if !is_reviewed
         || !matches!(outcome.code, Code::Ok | Code::Promoted)
@@ -70,7 +71,7 @@ fn replicas(context: &Context) -> Option<Vec<replicator_engine::api::Resource>> 
     replicas::replicator(context).map_or(Some(Vec::new()), |replicator| replicator.view())
 }
 
-/// The names under which probes report on what `call` uses. Empty for agents that are not built in.
+/// The names under which probes report the devices that `call` uses. Empty for agents that are not built in.
 fn device_names(context: &Context, call: &Call) -> Vec<String> {
     match call.agent.as_str() {
         "ocf:plinth:Filesystem" | "fs" | "clusterfs" => {
@@ -101,7 +102,7 @@ fn device_names(context: &Context, call: &Call) -> Vec<String> {
     }
 }
 
-/// `device` and its names in the registry, also if it is given as an attached block device or a link to one.
+/// `device` and its registry names, even if it is given as an attached block device or a link to one.
 fn aliases(context: &Context, device: &str) -> Vec<String> {
     // Resolving any other path could block on the file system that has stalled.
     let path = device.starts_with("/dev/").then(|| std::fs::canonicalize(device).ok()).flatten();
@@ -111,7 +112,7 @@ fn aliases(context: &Context, device: &str) -> Vec<String> {
     names_of(&context.registry, &name).into_iter().chain([name, device.to_owned()]).collect()
 }
 
-/// Whether another node would take over what this one does for the resource's service, with current data.
+/// Whether another node with current data would take over this node's part of the resource's service.
 fn can_fail_over(context: &Context, call: &Call) -> bool {
     let has_current_peer = |volume: &replicator_engine::api::Volume| {
         volume.state.role != Role::Primary || volume.state.peer_disk == DiskState::UpToDate

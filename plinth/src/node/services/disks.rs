@@ -1,5 +1,6 @@
-//! A node that has just come to its cluster is given services before it has its disks: sessions log in, replicas become primary and
-//! clustered volumes active at the same time. A start that failed for that would keep the service from the node until a cleanup.
+//! Delays service starts until their disks appear. A node that has just joined its cluster receives services while its sessions
+//! are still logging in, its replicas are being promoted, and its clustered volumes are being activated. A start that failed for
+//! that reason would ban the service from the node until a cleanup.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -12,10 +13,10 @@ use crate::node::context::Context;
 use crate::node::membership::Membership;
 use crate::node::{attachments, initiator};
 
-/// For how long after that a disk may still come.
+/// How long after joining a disk is still expected to appear.
 const YOUNG: Duration = Duration::from_secs(30);
 
-/// Whether a start is to wait for a disk.
+/// Returns a check for whether a start must wait for a disk.
 pub fn are_coming(context: &Arc<Context>) -> impl Fn(&Call) -> bool + Send + Sync + use<> {
     let came = Arc::new(Mutex::new(Instant::now()));
     let (told, node) = (Arc::clone(&came), Arc::downgrade(context));
@@ -28,7 +29,7 @@ pub fn are_coming(context: &Arc<Context>) -> impl Fn(&Call) -> bool + Send + Syn
 
 fn lacks(context: &Context, call: &Call) -> bool {
     let logs_in = context.state::<initiator::Running>().is_coming_up();
-    // A node without any device of its own has nothing of which another one could come.
+    // If the node has no devices and no pending logins, no further device can appear.
     let may_come = logs_in || !context.registry.names().is_empty();
     let is_missing = |path: &String| {
         let name = attachments::registered(context, path.clone());

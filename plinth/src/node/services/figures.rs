@@ -1,4 +1,4 @@
-//! The metrics of services. Every node has those of all.
+//! The service metrics. Every node reports them for all services.
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! The services of the cluster (ha_runner). They are handed over before any other part ends: their agents need those.
+//! The cluster's services (ha_runner). They are handed over before any other subsystem stops, because their agents need those
+//! subsystems.
 
 mod device_health;
 mod disks;
@@ -22,13 +23,13 @@ use super::part::Part;
 use super::question::{Question, answer, done};
 use super::status::{Problems, Status};
 
-/// What systemd is asked for again and again while services stop.
+/// The timeout extension that is repeatedly requested from systemd while services stop.
 const EXTENSION: Duration = Duration::from_secs(60);
 
-/// The part.
+/// The subsystem that runs the service manager.
 pub struct Services;
 
-/// The agents that are part of this daemon.
+/// The agents that are built into this daemon.
 fn built_in(context: &Arc<Context>) -> Vec<Arc<dyn BuiltIn>> {
     let mut all = super::ha_target::built_in(context);
     all.push(super::lvs::agent(context));
@@ -39,7 +40,7 @@ fn runner(context: &Context) -> Option<Arc<Runner>> {
     context.state::<Slot>().get().cloned()
 }
 
-/// Notices for logical units whose resources run here, while their target defers all logins.
+/// Notices for LUNs whose resources run on this node while their target defers all logins.
 fn deferred_logins(context: &Arc<Context>) -> Vec<String> {
     let target = context.state::<super::target::Running>().handle();
     if target.is_none_or(|target| target.served().is_empty()) {
