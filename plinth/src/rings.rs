@@ -1,4 +1,4 @@
-//! Whether this process may use io_uring, in words for who runs it in a container or on a hardened kernel.
+//! Explains why io_uring is unavailable, for users who run Plinth in a container or on a hardened kernel.
 
 use std::io;
 
@@ -7,14 +7,14 @@ use rustix::io::Errno;
 
 const SWITCH: &str = "/proc/sys/kernel/io_uring_disabled";
 
-/// For what could not start: who refuses io_uring and what to do, where that is so; else `error`.
+/// Explains a startup failure. If io_uring is refused, returns the cause and a remedy. Otherwise, returns `error`.
 pub fn explain(error: impl Into<Error>) -> Error {
     let Err(e) = reactor::Ring::new() else { return error.into() };
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     anyhow!("io_uring is needed, and refused: {e}. {}", cause(&e, &read(SWITCH), &read("/proc/self/status")))
 }
 
-/// By the kernel's switch, and the status of this process.
+/// Determines the cause from the kernel's sysctl and this process's status.
 fn cause(error: &io::Error, switch: &str, status: &str) -> &'static str {
     let is_filtered = status.lines().any(|line| line.split_whitespace().eq(["Seccomp:", "2"]));
     match Errno::from_io_error(error) {

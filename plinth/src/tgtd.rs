@@ -1,4 +1,4 @@
-//! `tgtd`: the options of the daemon.
+//! `tgtd`: parses the options of the standalone target daemon, and runs it.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -62,12 +62,12 @@ struct Arguments {
     version: bool,
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     let parsed = match Arguments::try_parse_from(arguments) {
         Ok(parsed) => parsed,
         Err(e) => {
-            // Where not even the message can be printed, the exit code says enough.
+            // Ignore a failure to print the message; the exit code still reports the error.
             let _ = tool::output::kept(e.print());
             return if e.use_stderr() { 1 } else { 0 };
         }

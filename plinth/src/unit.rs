@@ -1,4 +1,4 @@
-//! `plinth unit`: logical units whose reservations the cluster remembers.
+//! `plinth unit`: manages the LUNs whose reservations the cluster stores.
 
 use std::ffi::OsString;
 
@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 use target_cluster::Report;
 use tool::{SLOW, Stop, Table, Terminal, arguments, ask};
 
-/// Answers a [`Report`].
+/// The operation that returns a [`Report`].
 pub const LIST: &str = "unit.list";
-/// `plinth unit accept`.
+/// The operation for `plinth unit accept`.
 pub const ACCEPT: &str = "unit.accept";
-/// `plinth unit forget`, with the name.
+/// The operation for `plinth unit forget`, which takes the LUN's name.
 pub const FORGET: &str = "unit.forget";
 
 /// Logical units whose reservations the cluster remembers: LUNs with the bsopts cluster=NAME or shared=NAME.
@@ -38,7 +38,7 @@ enum Command {
     },
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn main(args: &[OsString]) -> i32 {
     Terminal::run("plinth unit", args, |args, t| match arguments::<Arguments>(args, t) {
         Ok(arguments) => {

@@ -1,4 +1,4 @@
-//! Lists the files of page/, so that the binary has them.
+//! Generates the list of the files in page/, so that they are embedded in the binary.
 #![allow(clippy::disallowed_methods)]
 
 use std::fmt::Write;

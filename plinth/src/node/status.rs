@@ -1,4 +1,4 @@
-//! What `plinth status` shows.
+//! The data that `plinth status` shows.
 
 use std::collections::BTreeMap;
 
@@ -7,147 +7,147 @@ use initiator_engine::api::{DiskView, Sid};
 use serde::{Deserialize, Serialize};
 use target_control::summary::Summary;
 
-/// A node.
+/// A node's status.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Status {
     /// The daemon's version.
     pub version: String,
-    /// Its process.
+    /// The daemon's PID.
     pub pid: u32,
-    /// Its configuration root.
+    /// The configuration root.
     pub root: String,
-    /// Seconds since its start.
+    /// Seconds since the daemon started.
     pub uptime_s: u64,
-    /// The engines, running or not.
+    /// All engines, including those that are not running.
     pub engines: Vec<EngineView>,
-    /// The target; none where it does not run.
+    /// The target's summary, or `None` if it is not running.
     pub target: Option<Summary>,
-    /// What it does for clusters, as their witness and storage.
+    /// The witness and storage fencing service for clusters, if it is running.
     #[serde(default)]
     pub witness: Option<WitnessView>,
-    /// Sessions of the initiator.
+    /// The initiator's sessions.
     pub sessions: Vec<SessionLine>,
-    /// Disks of the initiator.
+    /// The initiator's disks.
     pub disks: Vec<DiskView>,
-    /// NBD exports and images of Ceph that are open.
+    /// The open NBD exports and Ceph images.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub remotes: Vec<remote::View>,
-    /// Block devices of the machine.
+    /// The attached block devices.
     pub attachments: Vec<Attachment>,
-    /// When and why this node lost what it had from its cluster.
+    /// When and why this node was evicted from its cluster.
     #[serde(default)]
     pub evicted: Option<Evicted>,
-    /// What is not as it should be, and why.
+    /// The current problems, with their causes.
     pub degraded: Vec<String>,
-    /// What other parts do, in lines below their names: their own commands tell the rest.
+    /// Summary lines of other subsystems, by section title. Their own commands show the details.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub more: BTreeMap<String, Vec<String>>,
 }
 
-/// What is not as it should be: causes stand before what follows from them.
+/// Problems, grouped so that causes are listed before their effects.
 #[derive(Debug, Default)]
 pub struct Problems {
-    /// What was there is lost.
+    /// Things that worked and have failed.
     pub lost: Vec<String>,
-    /// What the configuration wants did not come yet.
+    /// Things that the configuration requires but that have not appeared yet.
     pub missing: Vec<String>,
-    /// What has no device to stand on.
+    /// Things whose backing device is missing.
     pub without_device: Vec<String>,
 }
 
 impl Problems {
-    /// All of them.
+    /// All problems, in order.
     pub fn into_lines(self) -> impl Iterator<Item = String> {
         self.lost.into_iter().chain(self.missing).chain(self.without_device)
     }
 }
 
-/// The end of a node's life in its cluster, since it was fenced, or the others went on without it.
+/// The end of a node's incarnation, because it was fenced or the other nodes continued without it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evicted {
-    /// The life that ended: `CLUSTER/NODE/INCARNATION/EPOCH`.
+    /// The incarnation that ended, as `CLUSTER/NODE/INCARNATION/EPOCH`.
     pub life: String,
-    /// Seconds since 1970.
+    /// The time, as a Unix timestamp.
     pub unix: u64,
-    /// In words.
+    /// The reason.
     pub why: String,
-    /// The node is in its cluster again.
+    /// Whether the node has rejoined its cluster.
     pub back: bool,
 }
 
 /// The witness and fence service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WitnessView {
-    /// Where it listens.
+    /// The listen address.
     pub address: String,
-    /// Whose keys it has.
+    /// The clusters whose keys it has.
     pub clusters: Vec<ServedCluster>,
-    /// Requests that were answered.
+    /// The number of requests served.
     pub requests: u64,
-    /// Connections that were refused.
+    /// The number of connections refused.
     pub refused: u64,
 }
 
-/// A cluster that is served.
+/// A cluster that the witness serves.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServedCluster {
-    /// Its name.
+    /// The cluster's name.
     pub name: String,
-    /// Which of its nodes has the witness's vote.
+    /// The node that has the witness's vote.
     pub vote: Option<base::NodeId>,
 }
 
-/// An engine.
+/// The status of an engine.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct EngineView {
-    /// Its name.
+    /// The engine's name.
     pub engine: String,
-    /// It runs.
+    /// Whether it is running.
     pub running: bool,
-    /// Why it does not, and what would make it run.
+    /// Why it is not running, and how to start it.
     pub why: Option<String>,
 }
 
-/// A session, in a line.
+/// The summary of a session.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SessionLine {
-    /// Its number.
+    /// The session ID.
     pub sid: Sid,
-    /// The target.
+    /// The target's name.
     pub target: String,
-    /// The portal.
+    /// The current portal.
     pub portal: String,
-    /// The kernel's word for its state.
+    /// The state, as the kernel names it.
     pub state: String,
-    /// The life of this node that it belongs to; none: it was in no cluster.
+    /// The incarnation that owns the session, or `None` if the node was not in a cluster.
     #[serde(default)]
     pub life: Option<String>,
-    /// Why it is not logged in.
+    /// Why the session is not logged in.
     pub why: Option<String>,
-    /// Its disks.
+    /// The number of disks.
     pub disks: usize,
 }
 
-/// A device of the registry.
+/// A device in the registry.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DeviceView {
-    /// Its name.
+    /// The device's canonical name.
     pub name: String,
-    /// Other names of it.
+    /// Its other names.
     pub aliases: Vec<String>,
-    /// Bytes.
+    /// The size in bytes.
     pub size_bytes: u64,
-    /// Logical block, bytes.
+    /// The logical block size in bytes.
     pub block_bytes: u32,
-    /// Writes are refused.
+    /// Whether it rejects writes.
     pub read_only: bool,
-    /// Space can be given back.
+    /// Whether it supports discard.
     pub discard: bool,
-    /// The block device that it is attached as.
+    /// The block device as which it is attached.
     pub attached: Option<std::path::PathBuf>,
-    /// Names below /dev/disk that lead there.
+    /// The links under /dev/disk that point to that block device.
     #[serde(default)]
     pub links: Vec<std::path::PathBuf>,
-    /// Others that stand on it.
+    /// The LUNs and other users that it backs.
     pub users: Vec<String>,
 }

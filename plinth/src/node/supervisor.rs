@@ -1,5 +1,5 @@
-//! What systemd is told while the daemon runs: a line of status, and that the threads still turn. Each has a thread of its own: the
-//! line may wait for any part of the node, and a slow one is no reason to end a node.
+//! Sends status lines and watchdog pings to systemd. Each has its own thread, because the status may wait for any subsystem, and
+//! a slow subsystem must not get the daemon killed.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -8,16 +8,16 @@ use service::notify;
 
 use super::parts::Parts;
 
-/// How often the status line is looked at.
+/// The interval between updates of the status line.
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Starts the threads that tell, where somebody listens.
+/// Starts the notification threads if a supervisor is listening.
 pub(super) fn start(parts: &Arc<Parts>) -> std::io::Result<()> {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return Ok(());
     }
     if let Some(limit) = notify::watchdog_interval() {
-        // Half of what the supervisor allows, as sd_watchdog_enabled(3) advises.
+        // Use half of the supervisor's timeout, as sd_watchdog_enabled(3) recommends.
         let (parts, interval) = (Arc::downgrade(parts), (limit / 2).min(STATUS_INTERVAL));
         let body = move || tell_alive(&parts, interval);
         std::thread::Builder::new().name("watchdog".into()).spawn(body)?;

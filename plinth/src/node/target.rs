@@ -1,4 +1,5 @@
-//! The iSCSI target of the node. One of its workers lives on the node's thread; the others reach the devices there by relay.
+//! The node's iSCSI target. One of its workers runs on the node's reactor, and the others reach that reactor's devices through a
+//! relay.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
@@ -16,52 +17,52 @@ use super::context::Context;
 use super::part::{Configuration, Part};
 use super::status::{Problems, Status};
 
-/// What it has, where somebody writes that.
+/// The target's optional configuration file.
 pub const TARGETS_CONF: &str = "/etc/tgt/targets.conf";
 
-/// The part.
+/// The subsystem that runs the target.
 pub struct Target;
 
-/// The target that runs at the moment, if one does. The lock is held for moments: fencing needs it, and does not wait for a change
-/// of the configuration, or for who asks what there is.
+/// The running target, if there is one. The lock is held only briefly, because fencing needs it and must not wait for a
+/// configuration change or a status request.
 #[derive(Default)]
 pub struct Running(Mutex<Option<Daemon>>);
 
-/// Held while it starts: a service may ask for that at any moment.
+/// Held while the target starts, because a service may request a start at any time.
 #[derive(Default)]
 struct Starting(Mutex<()>);
 
 impl Running {
-    /// The way to its control plane.
+    /// A handle to the target's control plane.
     pub fn handle(&self) -> Option<Handle> {
         lock(&self.0).as_ref().map(Daemon::handle)
     }
 
-    /// What closes it to nodes of a cluster.
+    /// The interface for fencing cluster nodes from the target.
     pub fn admission(&self) -> Option<Admission> {
         lock(&self.0).as_ref().map(Daemon::admission)
     }
 
-    /// What tells of its sessions, and of what they do.
+    /// The interface for observing the target's sessions and their activity.
     pub fn onlooker(&self) -> Option<target_daemon::Onlooker> {
         lock(&self.0).as_ref().map(Daemon::onlooker)
     }
 
-    /// Units that stand on the device with these names, in words.
+    /// Describes the LUNs that are backed by the device with these names.
     pub fn users(&self, names: &[String]) -> Vec<String> {
         let daemon = self.handle();
         let units = daemon.iter().flat_map(|d| names.iter().flat_map(|name| d.units_on(name)));
         units.map(|(target, lun)| format!("{target} LUN {lun}")).collect()
     }
 
-    /// The device with these names is there: units that missed it get it.
+    /// Reports that the device with these names has appeared, so that LUNs which were missing it open it.
     pub fn came(&self, names: &[String]) {
         if let Some(daemon) = self.handle() {
             names.iter().for_each(|name| daemon.device_came(name));
         }
     }
 
-    /// The device called `name` is there, or is another one to initiators.
+    /// Reports that the device `name` has appeared, or has changed in a way that initiators can see.
     pub fn follow(&self, name: &str) {
         if let Some(daemon) = self.handle() {
             daemon.device_came(name);
@@ -69,7 +70,7 @@ impl Running {
         }
     }
 
-    /// This node may use the device called `name` again: what was opened before is refused for ever.
+    /// Reopens the device `name` once this node may use it again, because earlier handles stay invalid permanently.
     pub fn renew(&self, name: &str) {
         if let Some(daemon) = self.handle() {
             daemon.device_came(name);
@@ -144,7 +145,7 @@ impl Part for Target {
     }
 
     fn stop(&self, context: &Context, _limit: Duration) {
-        // Attached devices are left to the next daemon by now, and sessions end next: from here on an error reaches nobody outside.
+        // Attached devices have been left to the next daemon, and sessions end next, so I/O errors no longer reach any client.
         remote::hurry();
         if let Some(daemon) = context.state::<Running>().take() {
             daemon.stop();
@@ -185,10 +186,10 @@ impl Target {
     }
 }
 
-/// It ended by itself.
+/// Cleans up after the target has stopped on its own.
 fn ended(name: &'static str, context: &Weak<Context>, why: String) {
     let Some(context) = context.upgrade() else { return };
-    // Taken out first: status and others do not wait for the end of sessions.
+    // Remove it first, so that status and other requests do not wait for its sessions to end.
     if let Some(daemon) = context.state::<Running>().take() {
         tracing::info!("the target ended: {why}");
         context.set_stopped(name, why);
@@ -196,7 +197,7 @@ fn ended(name: &'static str, context: &Weak<Context>, why: String) {
     }
 }
 
-/// A targets.conf with targets in it is what the target has; one without leaves what tgtadm made.
+/// Applies targets.conf. If the file defines targets, it is authoritative. Otherwise, what tgtadm created is left unchanged.
 fn apply_targets_conf(root: &Root, daemon: Handle) {
     let path = root.join(TARGETS_CONF);
     if !path.exists() {
@@ -222,7 +223,7 @@ mod tests {
     use super::*;
     use crate::node::context::Settings;
 
-    /// A device that keeps a change of its unit waiting.
+    /// A device that blocks a change to its LUN.
     #[derive(Debug)]
     struct Slow {
         device: NullDevice,

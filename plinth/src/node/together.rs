@@ -1,4 +1,4 @@
-//! Volume groups that several nodes of a cluster use: what they tell each other, and the locks that say who may use what.
+//! Volume groups that several cluster nodes share: the messages between the nodes, and the locks that control access.
 //!
 //! ```text
 //!   volumes ── Others ──▶ ┌ "volumes-cluster" ┐ ◀─ News, ─▶ messages: the cluster's group "volumes"
@@ -7,7 +7,8 @@
 //!      └──────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Two, since a change here may wait until others have their volumes wait, while a change of theirs waits for the same of this node.
+//! Two worker threads are needed to avoid a deadlock. A local change may wait for other nodes to suspend their volumes, while
+//! their change waits for this node to do the same.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -31,23 +32,23 @@ use super::cluster::Seat;
 use super::context::Context;
 use super::{cluster, locks};
 
-/// Until a group that could not be joined is tried again.
+/// The retry delay after a failure to join the group.
 const AGAIN: Duration = Duration::from_secs(1);
-/// How long the cluster's thread may take for a message.
+/// The timeout for passing a message to the cluster thread.
 const SEND: Duration = Duration::from_secs(5);
-/// How long a change waits for other nodes, also for one that is being fenced.
+/// How long a change waits for other nodes, including one that is being fenced.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// A node that may not act for longer has lost its quorum: each change of members suspends it for a moment.
+/// A node that is suspended for longer than this has lost quorum. Every membership change suspends it briefly.
 const SUSPENDED_MAX: Duration = Duration::from_secs(5);
-/// Between two looks meanwhile.
+/// The poll interval during such waits.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Volumes that are held by their names: a message has room for so many.
+/// The maximum number of volumes that a suspend task can name, limited by the message size.
 const NAMED_MAX: usize = MESSAGE_BYTES_MAX / 64;
-/// How long a group's lock is waited for by this daemon itself.
+/// How long the daemon itself waits for a group's lock.
 const LOCKED: Duration = Duration::from_secs(2);
-/// Inputs that wait for the thread: beyond that, whoever has one waits.
+/// The capacity of the thread's input queue. Senders block while it is full.
 const INPUTS_MAX: usize = 1024;
-/// Tasks of other nodes that wait: as many as all of them may have open.
+/// The capacity of a worker's queue: the number of tasks that all nodes together may have outstanding.
 const JOBS_MAX: usize = NODES_MAX * QUESTIONS_MAX;
 
 const NOT_LET_IN: &str =
@@ -59,46 +60,46 @@ enum Input {
     News(News),
     Ask(Task, SyncSender<Result<Troubles, String>>),
     Done(Asker, Result<(), String>),
-    /// The node has come to its cluster.
+    /// The node has joined its cluster.
     Came,
     Stop,
 }
 
-/// A volume that this node has a right to: the lock, and whether it is alone.
+/// This node's lock on a volume, and whether it is exclusive.
 #[derive(Clone)]
 struct Claim {
     lock: (String, u64),
     is_exclusive: bool,
 }
 
-/// The cluster, as the volumes see it.
+/// The volume engine's interface to the cluster.
 struct Link {
     context: Weak<Context>,
     inbox: SyncSender<Input>,
-    /// None: nobody can be asked.
+    /// `None` while no other node can be reached through the group.
     group: RwLock<Option<Arc<Group>>>,
-    /// The volumes have got the other nodes.
+    /// Whether the volume engine has been connected to the other nodes.
     is_met: AtomicBool,
-    /// Counts the stays in the group: what was asked for in an earlier one is over.
+    /// Counts this node's memberships in the group. Tasks from an earlier one are discarded.
     stay: AtomicU64,
     claims: Mutex<BTreeMap<(Uuid, Uuid), Claim>>,
-    /// While there may be claims: whoever takes their locks over finds nothing of this node under way.
+    /// Held while there may be claims. It ensures that this node has no I/O in flight when another node takes over their locks.
     relies: Mutex<Option<Relies>>,
-    /// Since when this node may not act.
+    /// When this node was suspended, if it is not currently allowed to act.
     suspended: Mutex<Option<Instant>>,
-    /// This node, and all members of the group.
+    /// This node's ID, and those of all group members.
     nodes: Mutex<(u32, Vec<u32>)>,
 }
 
 impl Link {
     fn put(&self, input: Input) {
-        // Without the thread nobody listens.
+        // This fails only if the thread has exited.
         let _ = self.inbox.send(input);
     }
 
-    /// Has the thread join the group now, unless it is in it.
+    /// Wakes the thread, so that it joins the group unless it is already a member.
     fn ring(&self) {
-        // One that has so much to do looks anyway.
+        // If the queue is full, the thread is awake and will check anyway.
         let _ = self.inbox.try_send(Input::Came);
     }
 
@@ -115,7 +116,7 @@ impl Link {
         group.as_ref().is_some_and(|group| group.may_act())
     }
 
-    /// Whether the node may act, now or in a moment.
+    /// Whether the node holds a valid lease, after waiting out a brief suspension.
     fn will_act(&self) -> bool {
         let began = Instant::now();
         while !self.may_act() {
@@ -127,8 +128,8 @@ impl Link {
         true
     }
 
-    /// Has all nodes do something; who could not. The thread may wait for a change that waits here, to give all volumes up: it hears
-    /// nothing then.
+    /// Runs a task on all nodes, and returns those that failed. It polls instead of blocking, because the thread reads no input
+    /// while it is releasing all volumes, and may then be waiting for the very change that called this.
     fn ask(&self, task: Task) -> Result<Troubles, String> {
         self.will_act();
         let (tell, told) = sync_channel(1);
@@ -147,7 +148,7 @@ impl Link {
                 Ok(answer) => return answer,
                 Err(RecvTimeoutError::Disconnected) => return Err(ended.into()),
                 Err(RecvTimeoutError::Timeout) if self.is_out() => return Err(out.into()),
-                // The thread answers in time, whatever the others do.
+                // The thread enforces the timeout, whatever the other nodes do.
                 Err(RecvTimeoutError::Timeout) => {}
             }
         }
@@ -167,8 +168,8 @@ impl Link {
         locks::manager(&context).map_err(|e| Refused::new(e.message))
     }
 
-    /// Asks for a lock until there is an answer that counts. Each change of members suspends this node for a moment, and what a lost node
-    /// had is free as soon as it is harmless.
+    /// Requests a lock, and retries until the result is conclusive. Every membership change suspends this node briefly, and a
+    /// failed node's locks become free once it is fenced.
     fn obtain<T>(
         &self,
         (space, name): &LockName,
@@ -201,7 +202,7 @@ impl Link {
         })
     }
 
-    /// A node that stood still may be told of a lock that others have by now.
+    /// Checks the lease, because a node that was paused may receive the grant of a lock that others now hold.
     fn check(&self) -> Result<(), Refused> {
         let words = "this node may not act: its side of the cluster has no quorum";
         if self.will_act() { Ok(()) } else { Err(Refused::new(words)) }
@@ -219,7 +220,8 @@ impl Link {
         self.check().inspect_err(|_| self.unlock(lock.clone())).map(|()| lock)
     }
 
-    /// Has a lock allow something else; it stays what it was where others are in the way. False: it is lost.
+    /// Converts a lock to another mode. If other holders prevent that, the lock keeps its mode. Returns false if the lock was
+    /// lost.
     fn convert(&self, name: &LockName, lock: u64, (old, new): (Mode, Mode)) -> Result<bool, Refused> {
         let convert = |manager: &Locks, mode: Mode, patience: Duration| match manager.convert(
             (&name.0, lock),
@@ -251,10 +253,10 @@ impl Link {
     }
 }
 
-/// A lockspace, and a name there.
+/// A lockspace, and a resource name in it.
 type LockName = (String, String);
 
-/// A lock that ends with this.
+/// A lock that is released on drop.
 struct Locked(Arc<Link>, (String, u64));
 
 impl Drop for Locked {
@@ -263,7 +265,7 @@ impl Drop for Locked {
     }
 }
 
-/// The lockspace of a group, and the names of its lock and of one of its LVs': as clvmd has them, or lvmlockd.
+/// The lockspace and name of a group's lock, or of the lock of one of its LVs. They match those of clvmd or lvmlockd.
 fn lock_names(group: &VolumeGroup, volume: Option<&LogicalVolume>) -> LockName {
     let plain = |uuid: Uuid| uuid.to_string().replace('-', "");
     let is_clvmd = group.flags.has(&Flags::CLUSTERED);
@@ -275,12 +277,12 @@ fn lock_names(group: &VolumeGroup, volume: Option<&LogicalVolume>) -> LockName {
     }
 }
 
-/// What the volumes are given of it.
+/// The `Others` implementation that the volume engine receives.
 struct ThroughLink(Arc<Link>);
 
 impl Others for ThroughLink {
     fn suspend(&self, group: Uuid, volumes: Vec<Uuid>) -> Result<(), Refused> {
-        // None stands for all of them.
+        // An empty list means all volumes.
         let named = if volumes.len() > NAMED_MAX { &[][..] } else { &volumes };
         let volumes = named.iter().map(Uuid::to_string).collect();
         match self.0.ask(Task::Suspend { group: group.to_string(), volumes }) {
@@ -363,24 +365,24 @@ impl Others for ThroughLink {
     }
 }
 
-/// The thread, until it is dropped.
+/// The handle of the cluster thread, which stops on drop.
 pub struct Together {
     link: Arc<Link>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Together {
-    /// For how long this node has not been allowed to act.
+    /// How long this node has been suspended, if it is.
     pub fn suspended(&self) -> Option<Duration> {
         lock(&self.link.suspended).map(|since| since.elapsed())
     }
 
-    /// The node has come to its cluster: the volumes are among the others as soon as it is let in.
+    /// Reports that the node has joined its cluster. The volumes join the group as soon as the node is admitted.
     pub fn came(&self) {
         self.link.ring();
     }
 
-    /// What [`clvm_engine::Around::meet`] does; it may be called while this is not borrowed any more.
+    /// Returns a closure that implements [`clvm_engine::Around::meet`]. It can be called after the borrow of `self` has ended.
     pub fn meeting(&self) -> impl FnOnce(&Context, Duration) -> Result<bool, String> + use<> {
         let link = Arc::clone(&self.link);
         move |context, patience| {
@@ -415,7 +417,7 @@ impl Drop for Together {
     }
 }
 
-/// Has the volumes of a node be part of its cluster, as soon as it is in one.
+/// Starts the threads that connect the node's volumes to its cluster as soon as it is in one.
 pub fn start(context: &Arc<Context>, volumes: &Arc<Volumes>) -> std::io::Result<Together> {
     let (inbox, inputs) = sync_channel(INPUTS_MAX);
     let link = Arc::new(Link {
@@ -481,17 +483,17 @@ pub fn start(context: &Arc<Context>, volumes: &Arc<Volumes>) -> std::io::Result<
     Ok(Together { link, thread: Some(thread) })
 }
 
-/// For one of the two threads.
+/// A job for one of the two worker threads.
 struct Job {
-    /// In which stay in the group it was asked for.
+    /// The group membership (`Link::stay`) during which the job was requested.
     stay: u64,
-    /// In the group's order.
+    /// The job's position in the group's total order.
     place: u64,
-    /// None: whatever had volumes wait before that place was done.
+    /// `None` is a marker, which means that all suspend tasks before `place` have been processed.
     what: Option<(Option<Asker>, Task)>,
 }
 
-/// Does what another node asks for.
+/// Performs a task that another node requested.
 fn carry_out(volumes: &Volumes, place: u64, task: Task) -> Result<(), Refused> {
     let uuid = |text: &str| text.parse::<Uuid>().map_err(|e| Refused::new(format!("{text}: {e}")));
     match task {
@@ -509,17 +511,17 @@ fn carry_out(volumes: &Volumes, place: u64, task: Task) -> Result<(), Refused> {
 struct Driver {
     link: Arc<Link>,
     volumes: Arc<Volumes>,
-    /// While this node is in the group.
+    /// Set while this node is in the group.
     machine: Option<(Everywhere, Arc<Group>, NodeId)>,
-    /// Of the last task, in the group's order.
+    /// The position of the last task in the group's total order.
     place: u64,
-    /// Questions of this node, and until when they are waited for.
+    /// This node's outstanding requests, with their deadlines.
     open: BTreeMap<u64, (SyncSender<Result<Troubles, String>>, Instant)>,
-    /// Groups whose volumes wait on other nodes until this one may ask again.
+    /// Groups whose volumes stay suspended on other nodes until this node can send a reload.
     owed: BTreeSet<String>,
     holds: SyncSender<Job>,
     changes: SyncSender<Job>,
-    /// Has somebody look for groups that are not active since the machine started.
+    /// Wakes the thread that looks for groups which have not been activated since the host booted.
     starts: SyncSender<()>,
 }
 
@@ -544,21 +546,21 @@ impl Driver {
             self.act(acts);
             self.end_late();
             if self.link.may_act() {
-                // One that waits is enough.
+                // One pending wakeup is enough.
                 let _ = self.starts.try_send(());
             }
         }
         self.part();
     }
 
-    /// Nobody can be asked any more.
+    /// Disconnects the volume engine from the other nodes.
     fn part(&self) {
         self.link.is_met.store(false, Ordering::Release);
         self.volumes.set_others(None);
         self.link.set_group(None);
     }
 
-    /// Becomes a member, as soon as this node is in its cluster.
+    /// Joins the group if this node is in its cluster.
     fn join(&mut self) {
         let Some(context) = self.link.context.upgrade() else { return };
         let membership = context.state::<super::membership::Membership>();
@@ -605,7 +607,7 @@ impl Driver {
                 return acts.into_iter().chain(self.pay()).collect();
             }
             News::Ended { .. } => {
-                // All that was held is given up before the group is.
+                // Release everything that this node holds before dropping the group.
                 self.act(acts);
                 self.link.set_group(None);
                 self.machine = None;
@@ -616,7 +618,7 @@ impl Driver {
         acts
     }
 
-    /// Has other nodes go on with volumes that were left waiting.
+    /// Sends the pending reloads, so that other nodes resume the volumes that were left suspended.
     fn pay(&mut self) -> Vec<Act> {
         let Some((machine, ..)) = &mut self.machine else { return Vec::new() };
         let mut acts = Vec::new();
@@ -641,7 +643,7 @@ impl Driver {
                 if let (Task::Reload { group }, true) = (task, self.machine.is_some()) {
                     self.owed.insert(group.clone());
                 }
-                // Who asked waits for this.
+                // The requester is waiting for this reply.
                 let _ = tell.try_send(Err(why));
                 Vec::new()
             }
@@ -658,12 +660,12 @@ impl Driver {
                         tracing::error!("volumes of the cluster: {e}");
                     }
                 }
-                // Who asks has done its own part by itself.
+                // The requesting node has already done its own part.
                 Act::Do(Some(asker), _) if asker.node == *me => acts.extend(machine.done(asker, Ok(()))),
                 Act::Do(asker, task) => acts.extend(self.hand_on(asker, task)),
                 Act::Answered(number, troubles) => {
                     if let Some((tell, _)) = self.open.remove(&number) {
-                        // It may have given up.
+                        // The requester may have stopped waiting.
                         let _ = tell.try_send(Ok(troubles));
                     }
                 }
@@ -672,7 +674,7 @@ impl Driver {
         }
     }
 
-    /// Gives a task to the thread that it is for. What follows where that has no room.
+    /// Queues a task for its worker thread. If that fails, returns the action that reports the failure.
     fn hand_on(&mut self, asker: Option<Asker>, task: Task) -> Option<Act> {
         self.place += 1;
         let (stay, place) = (self.link.stay.load(Ordering::Acquire), self.place);
@@ -680,7 +682,7 @@ impl Driver {
         let worker = if task.is_prompt() { &self.holds } else { &self.changes };
         let refused = worker.try_send(Job { stay, place, what: Some((asker, task)) }).err();
         if is_reload {
-            // Where there is no room for it, the next one says the same.
+            // If the queue is full, the next marker covers this one.
             let _ = self.holds.try_send(Job { stay, place, what: None });
         }
         let why = match refused? {
@@ -692,16 +694,16 @@ impl Driver {
         machine.done(asker?, Err(why))
     }
 
-    /// Others may use the volumes without this node.
+    /// Stops using the volumes and releases their locks, so that other nodes can use them without this node.
     fn give_up(&mut self, why: &str) {
         let Some((_, group, _)) = &self.machine else { return };
         self.part();
         self.link.stay.fetch_add(1, Ordering::AcqRel);
-        // The others go on by themselves once this node is harmless.
+        // The other nodes resume their volumes on their own once this node is fenced.
         self.owed.clear();
         self.volumes.give_up(why);
         for claim in std::mem::take(&mut *lock(&self.link.claims)).into_values() {
-            // Where the lockspace is lost, its locks are, too.
+            // If the lockspace is lost, its locks are already gone.
             if let Ok(manager) = self.link.manager() {
                 let (lockspace, lock) = claim.lock;
                 let _ = manager.unlock(&GivesUp { lockspace, lock, value: None });
@@ -711,7 +713,7 @@ impl Driver {
         group.released();
     }
 
-    /// Tells who waits for nodes that do not answer.
+    /// Fails the requests whose deadline has passed, naming the nodes that have not replied.
     fn end_late(&mut self) {
         let Some((machine, ..)) = &self.machine else { return };
         let now = Instant::now();

@@ -1,4 +1,4 @@
-//! What the cluster's logical units must remember (target_daemon::keeper). Every node of a cluster keeps it.
+//! The persistent state of the cluster's LUNs (target_daemon::keeper). Every cluster node stores it.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock, Weak};
@@ -21,7 +21,7 @@ use super::question::{Question, answer, done};
 use super::status::{Problems, Status};
 use crate::unit::{ACCEPT, FORGET, LIST};
 
-/// The part.
+/// The subsystem that stores the state of clustered LUNs.
 pub struct Units;
 
 struct Link(Weak<Context>, Root);
@@ -81,7 +81,7 @@ impl Member for Joined {
 
 type State = OnceLock<Arc<Keeper>>;
 
-/// The node's keeper.
+/// Returns the node's LUN state store, creating it on first use.
 pub fn keeper(context: &Arc<Context>) -> Arc<Keeper> {
     let link = || Box::new(Link(Arc::downgrade(context), context.root.clone()));
     Arc::clone(context.state::<State>().get_or_init(|| Keeper::new(&context.root, link())))
@@ -138,6 +138,6 @@ impl Part for Units {
         problems.missing.extend(report.units.iter().filter_map(waits).chain(report.trouble));
     }
 
-    /// It goes on to the cluster's end, which tells it.
+    /// Does nothing. The store runs until the cluster subsystem stops and notifies it.
     fn stop(&self, _: &Context, _: Duration) {}
 }

@@ -1,4 +1,4 @@
-//! Who in this daemon uses a device of the registry.
+//! Finds the users of a registry device within this daemon.
 
 use std::sync::OnceLock;
 
@@ -7,11 +7,11 @@ use super::target;
 
 type Finder = fn(&Context, &str) -> Vec<String>;
 
-/// Finds the users of a remote disk, which may be in no registry. Its part sets it.
+/// Finds the users of a remote disk, which may not be in the registry. The remote disk subsystem sets it.
 #[derive(Default)]
 pub struct OfRemote(pub OnceLock<Finder>);
 
-/// The units and the file systems that lie on it, in words.
+/// Describes the LUNs and file systems on the device `name`.
 pub fn of(context: &Context, name: &str) -> Vec<String> {
     if let Some(users) = context.state::<OfRemote>().0.get().filter(|_| remote::is_name(name)) {
         return users(context, name);
@@ -21,7 +21,7 @@ pub fn of(context: &Context, name: &str) -> Vec<String> {
         .concat()
 }
 
-/// `name`, and all others by which the same remote disk was opened.
+/// `name`, and all other names by which the same remote disk was opened.
 pub fn spellings(name: String) -> Vec<String> {
     let mut all = remote::find(&name).map(|disk| disk.view().names).unwrap_or_default();
     all.retain(|other| *other != name);

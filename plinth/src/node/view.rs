@@ -1,4 +1,4 @@
-//! Those who may look on: members of a group ask for the node's state at a socket of its own, and for nothing else.
+//! Read-only access. Members of a group can query the node's state, and nothing else, through a separate socket.
 
 use std::sync::Arc;
 
@@ -9,9 +9,9 @@ use serde_json::Value;
 use super::control::Control;
 use super::parts::is_view;
 
-/// The group that may, where it is there and no other one is named.
+/// The default group with read-only access, if it exists.
 const GROUP: &str = "plinth";
-/// The system's groups: those of this machine, whatever the node's root is.
+/// The host's group database, regardless of the node's root.
 const GROUPS: &str = "/etc/group";
 
 struct View(Control);
@@ -32,7 +32,8 @@ impl Handler for View {
     }
 }
 
-/// Opens the socket for `group`, by name or number; none: the usual one, where this machine has it.
+/// Opens the socket for `group`, given by name or number. `None` selects the default group, and opens no socket if that does not
+/// exist.
 pub fn serve(root: &Root, group: Option<&str>, control: Control) -> anyhow::Result<Option<Server>> {
     let groups = std::fs::read_to_string(GROUPS).unwrap_or_default();
     let number = number_of(&groups, group.unwrap_or(GROUP));
@@ -44,7 +45,7 @@ pub fn serve(root: &Root, group: Option<&str>, control: Control) -> anyhow::Resu
     Ok(Some(Server::bind_for_group(&root.join(VIEW_SOCKET), number, Arc::new(View(control)))?))
 }
 
-/// group(5): `name:password:number:members`.
+/// Looks up a group's number. Lines have the group(5) format `name:password:number:members`.
 fn number_of(groups: &str, name: &str) -> Option<u32> {
     let of = |line: &str| {
         let mut fields = line.split(':');

@@ -1,4 +1,4 @@
-//! Logical volumes (clvm_engine). Those that are in use stay so until somebody deactivates them: the next daemon makes them again.
+//! Logical volumes (clvm_engine). Active volumes stay active until they are deactivated, so the next daemon restores them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -23,21 +23,21 @@ use super::status::{Problems, Status};
 use super::together::{self, Together};
 use super::{attachments, cluster, replicas, rights, target};
 
-/// The part.
+/// The subsystem that runs logical volumes.
 pub struct LogicalVolumes;
 
 #[derive(Default)]
 struct Running {
     volumes: Option<Arc<Volumes>>,
-    /// While something is in use, or waited for.
+    /// The background worker, which runs while any volume is active or awaited.
     clerk: Option<Clerk>,
-    /// Where this node is to be in a cluster.
+    /// Set if this node is configured for a cluster.
     together: Option<Together>,
 }
 
 type State = Mutex<Running>;
 
-/// The node, as volumes see it.
+/// The volume engine's interface to the node.
 struct Surroundings(Weak<Context>);
 
 impl Around for Surroundings {
@@ -109,7 +109,7 @@ impl Around for Surroundings {
 
     fn attached(&self) -> Vec<(String, PathBuf)> {
         let Some(context) = self.0.upgrade() else { return Vec::new() };
-        // While the daemon starts, the attachments of the one before it are still in the kernel.
+        // While the daemon starts, the previous daemon's attachments are still in the kernel.
         let all = attachments::attached(&context)
             .map_or_else(|| attach::left(&context.root), |attached| attached.list());
         all.into_iter().map(|one| (one.name, one.path)).collect()
@@ -125,7 +125,7 @@ impl Around for Surroundings {
         mounts
     }
 
-    /// A block device of the machine that nobody uses is in nobody's way.
+    /// Detaches the volume's block device, so that an unused attachment does not block a change.
     fn let_go(&self, name: &str) {
         let attached = self.0.upgrade().and_then(|context| attachments::attached(&context));
         if let Some(attached) = attached.filter(|a| a.list().iter().any(|one| one.name == name))
@@ -166,12 +166,12 @@ fn running(context: &Context) -> Option<Arc<Volumes>> {
     lock(&context.state::<State>()).volumes.clone()
 }
 
-/// Volumes in use that lie on the device called `name`.
+/// The active volumes on the device `name`.
 pub fn on(context: &Context, name: &str) -> Vec<String> {
     running(context).map(|volumes| volumes.on(name)).unwrap_or_default()
 }
 
-/// Has somebody look after volumes while there are any.
+/// Runs the background worker while there are volumes, and stops it otherwise.
 pub fn staff(context: &Context, volumes: &Arc<Volumes>) {
     let state = context.state::<State>();
     let is_needed = !volumes.is_idle();
@@ -179,7 +179,7 @@ pub fn staff(context: &Context, volumes: &Arc<Volumes>) {
     if !is_needed {
         let clerk = running.clerk.take();
         drop(running);
-        // It may be in the middle of something.
+        // Drop it outside the lock, because it may be in the middle of a task.
         return drop(clerk);
     }
     if running.clerk.is_none() {
@@ -190,7 +190,7 @@ pub fn staff(context: &Context, volumes: &Arc<Volumes>) {
     }
 }
 
-/// Has the volumes be part of the node's cluster, at once where it is in one.
+/// Connects the volumes to the node's cluster, immediately if the node is a member.
 fn join(context: &Arc<Context>) -> std::io::Result<()> {
     let state = context.state::<State>();
     let mut running = lock(&state);
@@ -202,7 +202,7 @@ fn join(context: &Arc<Context>) -> std::io::Result<()> {
     Ok(())
 }
 
-/// A volume at a glance.
+/// A one-line summary of a volume.
 fn line(active: &Active) -> String {
     let percent = |share: u32| format!("{}.{:02}%", share / 100, share % 100);
     let mut line = format!("/dev/{}/{}", active.group, active.name);
@@ -229,7 +229,7 @@ impl Part for LogicalVolumes {
         let volumes = Arc::new(Volumes::new(context.root.clone(), Arc::clone(&context.registry), around));
         volumes.restore();
         lock(&context.state::<State>()).volumes = Some(volumes);
-        // Also to one whose cluster.conf is younger than this daemon.
+        // This also covers a cluster whose cluster.conf is created after the daemon has started.
         let node = Arc::downgrade(context);
         context.state::<Membership>().follow(move || {
             if let Some(Err(e)) = node.upgrade().map(|context| join(&context)) {
@@ -244,7 +244,7 @@ impl Part for LogicalVolumes {
             if cluster::is_configured(&context.root) {
                 join(context)?;
             }
-            // What lies on devices of other parts comes when these do.
+            // Volumes on other subsystems' devices are restored when those devices appear.
             staff(context, &volumes);
         }
         Ok(())
@@ -273,7 +273,7 @@ impl Part for LogicalVolumes {
         ]
     }
 
-    /// Reports read which PVs there are, and of what groups: that, and no data.
+    /// Reporting commands must find the PVs and their groups. Read-only clients can read that metadata, but no data.
     fn views(&self) -> &'static [&'static str] {
         &[api::DEVICES, api::LIST, api::READ, api::BELOW, api::OPEN_PVS]
     }
@@ -330,7 +330,7 @@ impl Part for LogicalVolumes {
         let Some(volumes) = running(context) else { return };
         let all = volumes.list();
         let seen = |active: &&Active| {
-            // A pool has no device, and is in trouble before its volumes are.
+            // Include pools, which have no device, because a pool's problems show before those of its volumes.
             active.metadata.is_some()
                 || context.registry.get(&format!("/dev/{}/{}", active.group, active.name)).is_some()
         };

@@ -1,4 +1,4 @@
-//! `plinthd --watchdog`: the machine is reset if the daemon freezes, dies and is not restarted, or is unfit by its health verdict.
+//! `plinthd --watchdog`: resets the host if the daemon freezes, dies without being restarted, or has an unhealthy verdict.
 //!
 //! Without it, a node whose daemon is frozen keeps its addresses and programs running after the cluster has moved them.
 
@@ -16,7 +16,7 @@ const FEEDS_PER_TIMEOUT: u32 = 4;
 /// How long the daemon may take to start. Services of a crashed predecessor may be running meanwhile.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The thread that feeds the watchdog. If this is dropped, the watchdog stays armed and resets the machine.
+/// The thread that feeds the watchdog. If this is dropped, the watchdog stays armed and resets the host.
 pub struct Feeder {
     disarm: SyncSender<()>,
     thread: JoinHandle<()>,
@@ -50,12 +50,12 @@ impl Feeder {
         Ok(Feeder { disarm, thread, startup: Some(startup.begin()) })
     }
 
-    /// The daemon has started.
+    /// Records that the daemon has started, which ends the startup timeout.
     pub fn started(&mut self) {
         self.startup = None;
     }
 
-    /// The daemon ends, and leaves nothing running that the cluster will start elsewhere.
+    /// Disarms the watchdog. Call this only if the daemon exits and leaves nothing running that the cluster will start elsewhere.
     pub fn disarm(self) {
         if self.disarm.send(()).is_err() || self.thread.join().is_err() {
             tracing::error!("cannot disarm the watchdog: it will reset this machine");

@@ -1,4 +1,4 @@
-//! The page (web). It is a user of the control socket like any command; only what no command asks for is answered here.
+//! The web UI (web). It is a control socket client like any command. This module handles only the requests that no command uses.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -18,10 +18,10 @@ use super::question::{Question, answer};
 use super::status::{Problems, Status};
 use super::target::Running;
 
-/// This very program, also once an upgrade has replaced its file.
+/// The running program, even if an upgrade has replaced its file.
 const PROGRAM: &str = "/proc/self/exe";
 
-/// The part.
+/// The subsystem that runs the web UI.
 pub struct Web;
 
 type State = Mutex<Option<Server>>;
@@ -30,7 +30,7 @@ fn targets(running: &Running) -> Vec<ServedTarget> {
     let Some(summary) = running.handle().and_then(|daemon| daemon.summary()) else { return Vec::new() };
     let mut activity = running.onlooker().map(|onlooker| onlooker.activity()).unwrap_or_default();
     let services = running.handle().map(|daemon| daemon.served()).unwrap_or_default();
-    // A target that is a service of the cluster is reachable only at its own portals, if it has any.
+    // A target that is a cluster service is reachable only at its own portals, if it has any.
     let portals = |name: &str| {
         let own = services
             .iter()

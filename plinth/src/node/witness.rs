@@ -1,5 +1,5 @@
-//! What this machine does for clusters whose keys it has: it closes its target to nodes that were lost, and is their witness
-//! (ha_engine::witness).
+//! The services that this host provides to the clusters whose keys it has: it fences their failed nodes from its target, and acts
+//! as their witness (ha_engine::witness).
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,19 +17,19 @@ use super::part::{Configuration, Part};
 use super::status::{Problems, ServedCluster, Status, WitnessView};
 use super::target;
 
-/// The part.
+/// The subsystem that runs the witness and storage fencing service.
 pub struct Witness;
 
 #[derive(Default)]
 struct Serving {
     server: Option<Server>,
-    /// Keys that cannot be used.
+    /// Errors from keys that cannot be used.
     problems: Vec<String>,
 }
 
 type State = Mutex<Serving>;
 
-/// The target of the node, as a storage that can refuse nodes.
+/// The node's target, as storage that can fence nodes.
 struct Storage(Arc<target::Running>);
 
 impl Storage {
@@ -60,7 +60,7 @@ impl Admission for Storage {
     }
 }
 
-/// At all addresses of the machine, with or without IPv6.
+/// Listens on all of the host's addresses, falling back to IPv4 if IPv6 is unavailable.
 fn anywhere(start: impl Fn(SocketAddr) -> std::io::Result<Server>) -> std::io::Result<Server> {
     start((Ipv6Addr::UNSPECIFIED, PORT).into()).or_else(|e| match e.kind() {
         std::io::ErrorKind::AddrInUse => Err(e),
@@ -69,7 +69,7 @@ fn anywhere(start: impl Fn(SocketAddr) -> std::io::Result<Server>) -> std::io::R
 }
 
 impl Serving {
-    /// Complains of each once.
+    /// Replaces the problems, and logs each new one once.
     fn set_problems(&mut self, problems: Vec<String>) {
         for problem in problems.iter().filter(|p| !self.problems.contains(p)) {
             tracing::error!("witness: {problem}");
@@ -90,7 +90,7 @@ impl Serving {
     }
 }
 
-/// What is served otherwise than before, in words.
+/// Describes the changes to the set of served clusters.
 fn news(before: &[String], now: &[String]) -> Option<String> {
     let not_in = |all: &[String], other: &[String]| {
         let names: Vec<&str> = all.iter().filter(|name| !other.contains(name)).map(String::as_str).collect();
