@@ -1,4 +1,4 @@
-//! What an admin can do from the page: first it is said what will happen, and what is confirmed is done by the command that is shown.
+//! Administrative actions in the web UI. The UI first shows a plan, and on confirmation runs the command that the plan shows.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -20,18 +20,18 @@ use crate::station::Station;
 use crate::timeline::{Kind, event};
 use crate::{aside, lock, lookouts, now_ms, overview};
 
-/// That are shown, and that run at a time.
+/// The maximum number of jobs that are listed, and that run concurrently.
 const JOBS_MAX: usize = 20;
 const RUNNING_MAX: usize = 8;
-/// How long services may take to stop and start, and fence devices to answer.
+/// The timeout for services to stop and start, and for fence devices to respond.
 const LIMIT: Duration = Duration::from_secs(600);
 const RESULT_SIGNS_MAX: usize = 8000;
-/// Between two questions how far a verify is.
+/// The poll interval for a verify's progress.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Such questions in a row that may go unanswered: a verify takes hours.
+/// How many consecutive polls may go unanswered. Some are tolerated because a verify takes hours.
 const SILENCES_MAX: u32 = 10;
 
-/// The newest first.
+/// The recent jobs, newest first.
 #[derive(Default)]
 pub struct Jobs(Mutex<VecDeque<Job>>);
 
@@ -78,7 +78,7 @@ fn command(action: &Action) -> Vec<&str> {
     }
 }
 
-/// What would happen, as things are now.
+/// Plans `action` against the current state, without changing anything.
 pub async fn plan(site: &Site, action: &Action) -> Result<Plan, Refusal> {
     site.peers.watch().await;
     let (all, station, action) =
@@ -205,7 +205,7 @@ fn note(station: &Station, job: &Job, level: Level, what: &str) {
     }]);
 }
 
-/// Begins what `user` has confirmed, unless something else would happen by now.
+/// Starts the action that `user` confirmed, unless its plan has changed since.
 pub async fn begin(
     site: &Arc<Site>,
     action: Action,
@@ -264,7 +264,7 @@ fn settled(station: &Station) -> Result<Status, String> {
     tool::ask(&station.options.root, op::WAIT, &wait, LIMIT + tool::QUICK).map_err(|e| e.to_string())
 }
 
-/// The command is content with any node that has taken it.
+/// Checks that the service runs on `to`, because the command succeeds if any node has taken it.
 fn arrived(station: &Station, name: &str, to: &str) -> Result<String, String> {
     let status = settled(station)?;
     let service =

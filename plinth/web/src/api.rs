@@ -20,32 +20,32 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Where all of it is.
+/// The path prefix of the API.
 pub const PREFIX: &str = "/api/v1";
-/// The header that only the page can send.
+/// The CSRF header, which only the web UI itself can send.
 pub const CSRF_HEADER: &str = "x-plinth-csrf";
 
 macro_rules! data {
     ($($item:item)*) => { $(#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)] #[serde(default)] $item)* };
 }
 
-/// How something does. The worse one is the greater.
+/// A health level. Worse levels compare as greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Level {
     #[default]
     Ok,
-    /// It works, and not as it should.
+    /// Working, but degraded.
     Warn,
-    /// It does not work, or waits.
+    /// Failed or blocked.
     Bad,
 }
 
-/// What is to be explained: the page sends back what an `explain` field has.
+/// The subject of an explanation. The UI sends back the value of an `explain` field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topic {
     pub kind: TopicKind,
-    /// Who is asked.
+    /// The host to query.
     pub machine: String,
     #[serde(default)]
     pub name: String,
@@ -54,7 +54,7 @@ pub struct Topic {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TopicKind {
-    /// All that a machine does.
+    /// The overall status of a host.
     #[default]
     Machine,
     Cluster,
@@ -69,7 +69,7 @@ pub enum TopicKind {
     Balancer,
 }
 
-/// What can be done: `{"kind": "move", "service": "service:web", "to": "web2"}`.
+/// An administrative action, such as `{"kind": "move", "service": "service:web", "to": "web2"}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Action {
@@ -97,7 +97,7 @@ pub struct Login {
 
 data! {
     pub struct Error {
-        /// `invalid`, `login`, `forbidden`, `not_found`, `refused`, `too_large`, `throttled`, `unavailable`.
+        /// One of `invalid`, `login`, `forbidden`, `not_found`, `refused`, `too_large`, `throttled` or `unavailable`.
         pub kind: String,
         pub message: String,
     }
@@ -106,24 +106,25 @@ data! {
         pub user: String,
         pub view_only: bool,
         pub csrf: String,
-        /// Who serves the page.
+        /// The host that serves the UI.
         pub machine: String,
         pub version: String,
     }
 
-    /// The whole SAN. A list is empty where there is no such thing.
+    /// The state of the whole SAN. A list is empty if nothing of its kind exists.
     pub struct Overview {
         pub at_ms: u64,
-        /// Who serves the page.
+        /// The host that serves the UI.
         pub machine: String,
-        /// Machines whose part is missing or old, since they have not been through it since somebody began to look: ask again.
+        /// Hosts whose data is missing or stale, because they have not finished polling since a viewer connected. Repeat the
+        /// request.
         pub pending: Vec<String>,
-        /// The worst of `problems`.
+        /// The worst level in `problems`.
         pub level: Level,
-        /// The worst first.
+        /// The problems, worst first.
         pub problems: Vec<Problem>,
         pub cluster: Option<Cluster>,
-        /// Nodes by their ids, then the others.
+        /// The cluster nodes in ID order, followed by the other hosts.
         pub machines: Vec<Machine>,
         pub services: Vec<Service>,
         pub replicas: Vec<Replica>,
@@ -133,19 +134,19 @@ data! {
         pub targets: Vec<Target>,
         pub disks: Vec<Disk>,
         pub balancers: Vec<Balancer>,
-        /// The last actions that were confirmed here, the newest first.
+        /// The most recent actions that were confirmed on this host, newest first.
         pub jobs: Vec<Job>,
     }
 
     pub struct Problem {
         pub level: Level,
-        /// Who says so; none: it is about all.
+        /// The hosts that report the problem. Empty if it concerns the whole SAN.
         pub machines: Vec<String>,
         pub text: String,
         pub explain: Option<Topic>,
     }
 
-    /// As the machine that serves the page sees it.
+    /// The cluster, as seen by the host that serves the UI.
     pub struct Cluster {
         pub name: String,
         pub level: Level,
@@ -153,14 +154,14 @@ data! {
         pub votes: u32,
         pub expected_votes: u32,
         pub quorum_votes: u32,
-        /// So many more nodes may die at a time, whichever they are, and there is quorum still.
+        /// How many more nodes, whichever they are, can fail simultaneously without losing quorum.
         pub may_lose: Option<u32>,
-        /// The number of the view.
+        /// The epoch of the current view.
         pub generation: u64,
         pub config_version: u64,
         /// The quorum disk or witness.
         pub arbiter: Option<Arbiter>,
-        /// After a node's death.
+        /// The failover budget after a node fails.
         pub budget: Budget,
         pub explain: Topic,
     }
@@ -175,24 +176,25 @@ data! {
         pub detect_ms: u64,
         pub agree_ms: u64,
         pub delay_ms: u64,
-        /// What the last fence took.
+        /// The duration of the last fencing.
         pub fence_ms: Option<u64>,
     }
 
     pub struct Machine {
         pub name: String,
-        /// `node`, `storage` (it is in no cluster, and serves this one) or `alone`.
+        /// `node`, `storage` (not in a cluster, but serves this one) or `alone`.
         pub role: String,
         pub level: Level,
-        /// `member`, `joining`, `stale`, `away`, `unclean` (away and not fenced yet), `fenced`; of others than nodes `up` or `silent`.
+        /// For a node: `member`, `joining`, `stale`, `away`, `unclean` (away and not fenced yet) or `fenced`. For other hosts:
+        /// `up` or `silent`.
         pub state: String,
-        /// Why it tells nothing. What it has is left out of all lists then.
+        /// Why the host is not reporting. Its objects are then omitted from all lists.
         pub silent: Option<String>,
-        /// It takes no services.
+        /// Whether it is in standby, and so takes no services.
         pub drained: bool,
-        /// Where a browser finds its page.
+        /// The URL of its web UI.
         pub page: Option<String>,
-        /// What its death would mean for quorum.
+        /// The effect that its failure would have on quorum.
         pub if_lost: Option<String>,
         pub id: Option<u32>,
         pub votes: Option<u32>,
@@ -208,15 +210,15 @@ data! {
     pub struct Service {
         pub name: String,
         pub level: Level,
-        /// `started`, `starting`, `stopping`, `stopped`, `disabled`, `recoverable`, `recovering`, `failed`; `unknown`: it does
-        /// not run on this node, which has no word of the others.
+        /// `started`, `starting`, `stopping`, `stopped`, `disabled`, `recoverable`, `recovering` or `failed`. It is `unknown` if
+        /// the service does not run on this node, and this node has no information from the others.
         pub state: String,
         pub owners: Vec<String>,
         pub frozen: bool,
         pub changed_ms: Option<u64>,
-        /// Each node, and whether the service may go there.
+        /// Each node, and whether the service may run there.
         pub places: Vec<Place>,
-        /// How long it is away if its node dies.
+        /// How long the service is unavailable if its node fails.
         pub failover_ms: Option<u64>,
         pub failures: Vec<String>,
         pub explain: Topic,
@@ -225,12 +227,12 @@ data! {
     pub struct Place {
         pub node: String,
         pub allowed: bool,
-        /// It goes there if its node dies.
+        /// Whether the service moves to this node if its current node fails.
         pub next: bool,
         pub why: String,
     }
 
-    /// One device, with a side for each machine that tells of it.
+    /// A replicated device, with one side for each host that reports it.
     pub struct Replica {
         pub resource: String,
         pub volume: u32,
@@ -243,7 +245,7 @@ data! {
         pub machine: String,
         pub level: Level,
         pub device: String,
-        /// DRBD's words.
+        /// The role. It and the following states use DRBD's terms.
         pub role: String,
         pub disk: String,
         pub connection: String,
@@ -258,7 +260,7 @@ data! {
     pub struct Progress {
         /// `resync` or `verify`.
         pub what: String,
-        /// From 0 to 1.
+        /// The completed fraction, from 0 to 1.
         pub ratio: f64,
         pub bytes_per_second: f64,
         pub seconds_left: Option<f64>,
@@ -272,7 +274,7 @@ data! {
         pub free_bytes: u64,
         pub physical_volumes: u32,
         pub missing_volumes: u32,
-        /// Who sees it.
+        /// The hosts that see the group.
         pub machines: Vec<String>,
         pub volumes: Vec<Volume>,
         pub explain: Topic,
@@ -280,22 +282,22 @@ data! {
 
     pub struct Volume {
         pub name: String,
-        /// lvm2's word: `linear`, `striped`, `raid1`, `thin-pool`...
+        /// The lvm2 segment type, such as `linear`, `striped`, `raid1` or `thin-pool`.
         pub layout: String,
         pub size_bytes: u64,
         pub active_on: Vec<String>,
-        /// Of a pool or a snapshot, from 0 to 1.
+        /// How full a pool or snapshot is, from 0 to 1.
         pub full: Option<f64>,
-        /// While images are copied, from 0 to 1.
+        /// The progress while images are being synced, from 0 to 1.
         pub copied: Option<f64>,
     }
 
     pub struct FileSystem {
-        /// `CLUSTER:NAME`, or the device of one that has no lock table.
+        /// `CLUSTER:NAME`, or the device if the file system has no lock table.
         pub name: String,
         pub level: Level,
         pub size_bytes: u64,
-        /// None until a node has read the totals.
+        /// `None` until a node has read the totals.
         pub free_bytes: Option<u64>,
         pub journals: u32,
         pub mounts: Vec<Mount>,
@@ -306,17 +308,17 @@ data! {
         pub level: Level,
         pub path: String,
         pub device: String,
-        /// `mounting`, `mounted`, `frozen`, `withdrawn`, `unmounting`.
+        /// `mounting`, `mounted`, `frozen`, `withdrawn` or `unmounting`.
         pub state: String,
         pub journal: Option<u32>,
-        /// Why it is withdrawn, or what it waits for.
+        /// Why the mount is withdrawn, or what it is waiting for.
         pub why: Option<String>,
         pub glocks: u64,
         pub open_files: u64,
         pub explain: Topic,
     }
 
-    /// A lock that somebody waits for.
+    /// A lock that has waiters.
     pub struct LockWait {
         pub lockspace: String,
         pub resource: String,
@@ -330,10 +332,10 @@ data! {
         pub machine: String,
         pub pid: u32,
         pub command: String,
-        /// What it holds, or waits for: `EX`, `PR`...
+        /// The mode that it holds or requests, such as `EX` or `PR`.
         pub mode: String,
         pub seconds: f64,
-        /// Its node is lost, and not fenced yet.
+        /// Whether its node has failed and is not fenced yet.
         pub lost: bool,
     }
 
@@ -360,7 +362,7 @@ data! {
         pub addresses: Vec<String>,
     }
 
-    /// What a machine's initiator has.
+    /// A disk of a host's initiator.
     pub struct Disk {
         pub machine: String,
         pub device: String,
@@ -399,53 +401,54 @@ data! {
         pub series: Vec<Series>,
     }
 
-    /// What went through one thing.
+    /// The time series of one object's traffic.
     pub struct Series {
         /// `target`, `replica`, `file_system` or `balancer`.
         pub kind: String,
         pub machine: String,
-        /// [`Target::name`], `RESOURCE/VOLUME`, [`FileSystem::name`], [`Balancer::name`].
+        /// The object's name: [`Target::name`], `RESOURCE/VOLUME`, [`FileSystem::name`] or [`Balancer::name`].
         pub name: String,
-        /// What a point has behind its time. A name ends in its unit: `_bytes` and `_ops` a second, or `_us`.
+        /// The names of the values that follow the time in each point. The suffix gives the unit: `_bytes` or `_ops` per second,
+        /// or `_us`.
         pub columns: Vec<String>,
-        /// `[at_ms, value...]`, the oldest first, at uneven distances. A latency is null where nothing was asked.
+        /// `[at_ms, value...]`, oldest first, at irregular intervals. A latency is null if there were no requests.
         pub points: Vec<Vec<Option<f64>>>,
     }
 
     pub struct Events {
-        /// The newest first.
+        /// The events, newest first.
         pub events: Vec<Event>,
     }
 
     pub struct Event {
         pub at_ms: u64,
-        /// Who saw it.
+        /// The host that observed the event.
         pub machine: String,
         /// `daemon`, `view`, `fence`, `service`, `replica`, `file_system`, `session`, `balancer` or `action`.
         pub kind: String,
         pub level: Level,
         pub text: String,
-        /// Of an action.
+        /// For an action, the user who confirmed it.
         pub user: Option<String>,
     }
 
     pub struct Explanation {
         pub machine: String,
-        /// What says the same in a shell there.
+        /// The shell command that prints the same text on that host.
         pub command: String,
-        /// Lines; some are tables.
+        /// Multi-line text, which may contain tables.
         pub text: String,
     }
 
     pub struct Plan {
-        /// Valid once, in this session, for `valid_s`.
+        /// The confirmation token. It is valid once, in this session, for `valid_s` seconds.
         pub token: String,
         pub valid_s: u64,
         pub title: String,
         /// What will happen, in order.
         pub steps: Vec<String>,
         pub warnings: Vec<String>,
-        /// What does the same in a shell.
+        /// The equivalent shell command.
         pub command: String,
     }
 
@@ -459,7 +462,7 @@ data! {
         pub user: String,
         pub title: String,
         pub state: JobState,
-        /// What came of it: lines; some are tables.
+        /// The result as multi-line text, which may contain tables.
         pub result: String,
     }
 }

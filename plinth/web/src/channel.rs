@@ -1,5 +1,6 @@
-//! Connections between machines that have one cluster's key: the handshake and the sealed frames are those of the witness
-//! (`ha_witness::channel`), which needs no node at either end. A message is JSON in as many frames as it takes, and an empty frame.
+//! Connections between hosts that share a cluster key. They reuse the witness's handshake and encrypted frames
+//! (`ha_witness::channel`), which do not require either end to be a node. A message is JSON, split across as many frames as
+//! needed and terminated by an empty frame.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -14,21 +15,21 @@ use crate::api::{Event, Topic};
 use crate::history::Trace;
 use crate::report::Report;
 
-/// What each message begins with: its version, and that it is none for a witness.
+/// The prefix of every message. It carries the version, and distinguishes the message from the witness protocol.
 const HEAD: &[u8] = b"plinth web 1\n";
 const BYTES_MAX: usize = 8 << 20;
 
-/// Each is answered by a `Result` of what is named, or of a reason.
+/// A request to another host. Its reply is a `Result` with either the documented value or an error message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Question {
-    /// [`Told`]. `clock_ms` and `mark` are those of the last one.
+    /// Returns a [`Told`]. `clock_ms` and `mark` come from the previous reply.
     Report { called: String, clock_ms: Option<u64>, mark: Option<u64> },
-    /// [`crate::api::Explanation`]
+    /// Returns a [`crate::api::Explanation`].
     Explain(Topic),
-    /// Begins to compare the disks of a resource.
+    /// Starts an online verify of a resource.
     Verify(String),
-    /// The bytes in which they differ; none while they are compared.
+    /// Returns the number of bytes that differ, or `None` while the verify is running.
     Verified(String),
 }
 
@@ -37,10 +38,10 @@ pub enum Question {
 pub struct Told {
     pub report: Report,
     pub clock_ms: u64,
-    /// Samples since the last time.
+    /// The samples since the previous reply.
     pub traces: Vec<Trace>,
     pub mark: u64,
-    /// None: the same as the last time.
+    /// `None` if the events have not changed since the previous reply.
     pub events: Option<Vec<Event>>,
 }
 
@@ -51,7 +52,7 @@ struct Socket {
 
 impl Socket {
     fn new(stream: TcpStream) -> Socket {
-        // Without it, answers are only slower.
+        // Ignore a failure, which only makes replies slower.
         let _ = stream.set_nodelay(true);
         Socket { stream, frames: Frames::default() }
     }
@@ -87,7 +88,7 @@ impl Socket {
     }
 }
 
-/// It has no time limit of its own.
+/// An encrypted connection. It has no timeouts; callers must add them.
 pub struct Channel {
     socket: Socket,
     sealed: Sealed,
@@ -110,7 +111,8 @@ impl Channel {
         Ok(Channel { socket, sealed })
     }
 
-    /// Also gives the cluster whose key the caller has. That counts from its first message on: the greeting may be a recording.
+    /// Accepts a connection, and returns the cluster whose key the caller used. The caller is authenticated only by its first
+    /// message, because the greeting could be a replay.
     pub async fn answer(stream: TcpStream, keys: &Keys) -> Result<(Channel, String), String> {
         let mut socket = Socket::new(stream);
         let hello = socket.read(first).await?;

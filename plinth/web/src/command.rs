@@ -1,4 +1,4 @@
-//! `plinth web`: where the page is, and who may see it.
+//! `plinth web`: shows the web UI's address and manages its users.
 
 use std::ffi::OsString;
 use std::io::{BufRead, IsTerminal, Read};
@@ -50,12 +50,12 @@ enum Command {
     },
 }
 
-/// `plinth web`
+/// The entry point of `plinth web`.
 pub fn main(args: &[OsString]) -> i32 {
     Terminal::run("plinth web", args, run)
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let Arguments { json, command } = match arguments(args, t) {
         Ok(arguments) => arguments,
@@ -134,7 +134,7 @@ fn passwd(
     Ok(())
 }
 
-/// Blanks are part of a password.
+/// Reads one line. Spaces are not trimmed, because they are part of the password.
 fn line(t: &mut Terminal<'_>) -> Result<String, Stop> {
     let mut line = String::new();
     let read = Read::take(&mut *t.input, PASSWORD_BYTES_MAX as u64 + 2).read_line(&mut line);

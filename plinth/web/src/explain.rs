@@ -1,4 +1,4 @@
-//! What stands behind a state, in the words of the command that tells it.
+//! Explains a state by running the corresponding command and returning its output.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,11 +8,11 @@ use crate::report::Report;
 use crate::station::Station;
 use crate::{aside, lock, lookouts};
 
-/// How long a command may take that changes nothing, or only begins something.
+/// The timeout for a command that is read-only or only starts an operation.
 pub const LIMIT: Duration = Duration::from_secs(20);
 const TEXT_SIGNS_MAX: usize = 100_000;
 
-/// The command, and the part that it asks.
+/// The command for a topic, and the subsystem that it queries.
 fn command(Topic { kind, name, .. }: &Topic) -> (Vec<&str>, &'static str) {
     match kind {
         TopicKind::Machine => (vec!["plinth", "status"], lookouts::STATUS),
@@ -29,7 +29,7 @@ fn command(Topic { kind, name, .. }: &Topic) -> (Vec<&str>, &'static str) {
     }
 }
 
-/// As a shell takes it.
+/// Formats a command with shell quoting.
 pub fn typed(words: &[&str]) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-+=:,./@".contains(c);
     let word = |word: &&str| {
@@ -42,7 +42,7 @@ pub fn typed(words: &[&str]) -> String {
     words.iter().map(word).collect::<Vec<_>>().join(" ")
 }
 
-/// What tgtadm says of that target, without the names that CHAP wants to hear.
+/// Extracts one target's section from tgtadm's output, without the CHAP user names.
 fn of_target(said: &str, name: &str) -> String {
     let is_heading = |line: &str| line.starts_with("Target ");
     let mut lines =
@@ -63,7 +63,7 @@ pub async fn run(station: &Arc<Station>, topic: Topic) -> Result<Explanation, St
     if topic.name.starts_with('-') || !Report::of(station, &topic.machine).has(&topic) {
         return Err(format!("{} has no such thing now: {:?}", topic.machine, topic.name));
     }
-    // One more question would wait with the lookout's.
+    // If the poller's request is already blocked, another request would block too.
     let waits = lock(&station.facts).why_disks_wait().filter(|_| topic.kind == TopicKind::VolumeGroup);
     if let Some(why) = waits.or_else(|| station.silent_parts().remove(command(&topic).1)) {
         return Err(why);
@@ -73,7 +73,7 @@ pub async fn run(station: &Arc<Station>, topic: Topic) -> Result<Explanation, St
     let station = Arc::clone(station);
     aside(move || {
         let (_turn, (words, _)) = (turn, command(&topic));
-        // The exit code says how things are, and the text does, too.
+        // A non-zero exit code only reflects the state, which the text also describes.
         let (is_well, said) = station.run(&words, LIMIT)?;
         let said =
             if topic.kind == TopicKind::Target && is_well { of_target(&said, &topic.name) } else { said };

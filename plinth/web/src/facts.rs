@@ -1,4 +1,4 @@
-//! What the parts of this node have said last, in their own types.
+//! The latest replies from this node's subsystems, in their own types.
 
 use std::collections::BTreeMap;
 
@@ -9,17 +9,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::api;
 
-/// None: nothing was heard yet, or the node has no such part.
+/// A field is `None` if no reply has arrived yet, or the node has no such subsystem.
 #[derive(Default)]
 pub struct Facts {
-    /// What cluster.conf calls this machine.
+    /// This host's name in cluster.conf.
     pub name: Option<String>,
     pub status: Option<Status>,
     pub view: Option<View>,
-    /// When each node came that was seen as a member, the last time; seconds since 1970.
+    /// When each node that has been seen as a member last joined, as a Unix timestamp.
     pub came: BTreeMap<NodeId, u64>,
     pub services: Option<ha_manager::api::Status>,
-    /// Nodes in standby, by that `config_version`.
+    /// A `config_version`, and the nodes that it puts in standby.
     pub drained: (u64, Vec<String>),
     /// The service of each resource.
     pub owners: BTreeMap<String, String>,
@@ -35,7 +35,8 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// Why reading this node's disks could take for ever. The daemon would wait on, and for one more question each time.
+    /// Why reading this node's disks could block indefinitely, if it could. Each attempt would leave another request blocked in
+    /// the daemon.
     pub fn why_disks_wait(&self) -> Option<String> {
         let lost = self.disks.iter().flatten().find(|disk| !disk.paths.iter().any(|path| path.is_usable()));
         let suspended = self.replicas.iter().flat_map(|r| &r.volumes).find(|volume| volume.waits());
@@ -58,7 +59,7 @@ impl View {
     }
 }
 
-/// Of what `plinth status` shows.
+/// The fields that the UI needs from `plinth status`.
 #[derive(Deserialize)]
 pub struct Status {
     pub uptime_s: u64,
@@ -79,7 +80,7 @@ pub struct Session {
     pub target: String,
 }
 
-/// A volume group. Two machines may each have one of the same name.
+/// A volume group with its UUID, because two hosts may have different groups with the same name.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Group {
@@ -87,15 +88,15 @@ pub struct Group {
     pub group: api::VolumeGroup,
 }
 
-/// A target of this machine, and what its units have done.
+/// A target on this host, with the I/O counters of its LUNs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ServedTarget {
-    /// Name, portals, units and sessions.
+    /// The target's name, portals, LUNs and sessions.
     pub target: api::Target,
-    /// Read, and written.
+    /// The bytes read and written.
     pub bytes: [u64; 2],
-    /// The commands that did it.
+    /// The number of read and write commands.
     pub commands: [u64; 2],
-    /// What these took together.
+    /// The total latency of the read and write commands.
     pub nanoseconds: [u64; 2],
 }

@@ -1,9 +1,9 @@
-//! The files of the page, as build.rs has found them.
+//! The web UI's static files, embedded by build.rs.
 
-/// Name, media type, content.
+/// Each file's name, media type and content.
 static FILES: &[(&str, &str, &str)] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
-/// The media type and the content.
+/// Returns a file's media type and content.
 pub fn find(name: &str) -> Option<(&'static str, &'static str)> {
     FILES.iter().find(|file| file.0 == name).map(|&(_, kind, content)| (kind, content))
 }

@@ -1,4 +1,4 @@
-//! Volume groups, as `vgs` and `lvs` read them from the disks: without a lock, so that nothing waits for the page.
+//! Reads the volume groups from disk with `vgs` and `lvs`. They take no lock, so that nothing waits for the web UI.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,7 +32,7 @@ fn rows(station: &Station, command: &str, fields: &str) -> Result<Vec<Row>, Stri
         fields,
     ];
     let (_, said) = station.run(&words, LIMIT)?;
-    // Warnings stand between the lines; a group that cannot be read does not hide the others.
+    // Filter out warnings between the JSON lines, so that an unreadable group does not hide the others.
     let json: String =
         said.lines().filter(|line| line.trim_start().starts_with(['{', '}', ']', '"'])).collect();
     let reports: Reports = serde_json::from_str(&json)
@@ -63,7 +63,7 @@ pub fn read(station: &Station) -> Result<Vec<Group>, String> {
         };
         let mut volumes: Vec<Volume> =
             volumes.iter().filter(|row| text(row, "vg_uuid") == uuid).map(volume).collect();
-        // A row for each segment.
+        // lvs prints one row per segment.
         volumes.dedup_by(|one, other| one.name == other.name);
         let group = VolumeGroup {
             name: text(row, "vg_name"),

@@ -1,4 +1,4 @@
-//! What holds for every request and every answer, whatever is asked for.
+//! The checks and headers that apply to every request and response.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 
 use crate::api;
 
-/// How long a caller may take for a handshake, for the head of a request, and for its body.
+/// The timeout for a client's TLS handshake, for a request's head, and for its body.
 pub const PATIENCE: Duration = Duration::from_secs(10);
 const BODY_BYTES_MAX: usize = 8 << 10;
 
@@ -30,7 +30,7 @@ const HEADERS: [(&str, &str); 6] = [
     ("cache-control", "no-store"),
 ];
 
-/// Why a request gets nothing.
+/// Why a request was rejected.
 #[derive(Debug)]
 pub enum Refusal {
     Invalid(String),
@@ -107,7 +107,8 @@ fn check(method: &Method, headers: &HeaderMap, is_encrypted: bool) -> Result<(),
     let host = text(headers, "host").unwrap_or_default();
     let (name, _) =
         ha_conf::server(host).ok_or_else(|| Refusal::Invalid("the header Host is needed".into()))?;
-    // Another site's name may be made to lead to loopback. With TLS the browser sees that the certificate is not that site's.
+    // Prevent DNS rebinding: another site's name could resolve to loopback. With TLS, the browser detects the certificate
+    // mismatch.
     let is_own =
         name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     if !is_encrypted && !is_own {
@@ -120,7 +121,7 @@ fn check(method: &Method, headers: &HeaderMap, is_encrypted: bool) -> Result<(),
     {
         return Err(Refusal::Forbidden("the request comes from another site"));
     }
-    // No form can send this, and no script of another site without asking first.
+    // A form cannot send this content type, and another site's script needs a preflight request to do so.
     let kind = text(headers, "content-type").and_then(|kind| kind.split(';').next());
     if method == Method::POST
         && !kind.is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json"))
@@ -141,7 +142,8 @@ pub async fn around(State(is_encrypted): State<bool>, request: Request, next: Ne
     response
 }
 
-/// The session's cookie. Browsers do not tell ports apart, and tunnels to two machines differ by nothing else: so its name has the port.
+/// The session cookie. Its name includes the port, because browsers share cookies across ports, and tunnels to two hosts differ
+/// only by port.
 pub struct Cookie {
     name: String,
     is_encrypted: bool,
@@ -155,14 +157,14 @@ impl Cookie {
     }
 
     pub fn read<'h>(&self, headers: &'h HeaderMap) -> Option<&'h str> {
-        // Those of other programs on this host need not be ASCII.
+        // Parse as bytes, because the cookies of other programs on this host may not be ASCII.
         let all =
             headers.get_all(header::COOKIE).iter().flat_map(|line| line.as_bytes().split(|b| *b == b';'));
         let mut all = all.filter_map(|pair| std::str::from_utf8(pair).ok()?.trim().split_once('='));
         all.find(|(name, _)| *name == self.name).map(|(_, value)| value)
     }
 
-    /// What sets it; without a token, what takes it away.
+    /// The header that sets the cookie or, without a token, deletes it.
     pub fn set(&self, token: Option<&str>) -> [(HeaderName, String); 1] {
         let (secure, age) =
             (if self.is_encrypted { "; Secure" } else { "" }, token.map_or("; Max-Age=0", |_| ""));
@@ -171,7 +173,7 @@ impl Cookie {
     }
 }
 
-/// For the fuzzer: lines that are the headers Host, Origin, Cookie and Content-Type, and a body.
+/// For the fuzzer. The input is one line each for the headers Host, Origin, Cookie and Content-Type, followed by a body.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(input: &[u8]) {
     let (mut lines, mut headers) = (input.splitn(5, |byte| *byte == b'\n'), HeaderMap::new());

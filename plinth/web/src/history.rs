@@ -1,4 +1,5 @@
-//! The last hour of a machine's counters. Rates are made when they are asked for, so that samples can be thinned out and the means stay true.
+//! The last hour of a host's counters. Rates are computed on request, so that samples can be thinned out without distorting the
+//! averages.
 
 use std::collections::BTreeMap;
 
@@ -6,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::Series;
 
-/// Samples are so far apart at least, a little less than 2 s; after [`RECENT_MS`] they are [`OLD_STEP_MS`] apart.
+/// The minimum interval between samples, just under 2 s. Samples older than [`RECENT_MS`] are thinned to [`OLD_STEP_MS`].
 const STEP_MS: u64 = 1900;
 const RECENT_MS: u64 = 5 * 60_000;
 const OLD_STEP_MS: u64 = 29_000;
 const AGE_MS_MAX: u64 = 3_600_000;
-/// Things of one machine that have a graph.
+/// The maximum number of objects per host that have a graph.
 const TRACES_MAX: usize = 64;
 const COUNTERS_MAX: usize = 16;
 
@@ -20,7 +21,8 @@ pub const REPLICA: &str = "replica";
 pub const FILE_SYSTEM: &str = "file_system";
 pub const BALANCER: &str = "balancer";
 
-/// A column for each counter. One of `_us` counts the nanoseconds of what the column two before it counts.
+/// The column of each counter. A `_us` column's counter holds the total nanoseconds of the operations counted two columns
+/// earlier.
 fn columns(kind: &str) -> &'static [&'static str] {
     match kind {
         TARGET => &["read_bytes", "write_bytes", "read_ops", "write_ops", "read_us", "write_us"],
@@ -31,10 +33,10 @@ fn columns(kind: &str) -> &'static [&'static str] {
     }
 }
 
-/// A time, and the counters then.
+/// A timestamp and the counter values at that time.
 type Sample = (u64, Vec<u64>);
 
-/// Samples of one thing, the oldest first.
+/// The samples of one object, oldest first.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Trace {
@@ -71,14 +73,14 @@ impl History {
         });
     }
 
-    /// Takes what another machine has told.
+    /// Adds the samples that another host reported.
     pub fn extend(&mut self, traces: Vec<Trace>) {
         for Trace { kind, name, samples } in traces.into_iter().take(TRACES_MAX) {
             samples.into_iter().for_each(|sample| self.add(&kind, &name, sample));
         }
     }
 
-    /// What is not older than `from_ms`.
+    /// The samples from `from_ms` on.
     pub fn since(&self, from_ms: u64) -> Vec<Trace> {
         let trace = |((kind, name), samples): (&(String, String), &Vec<Sample>)| Trace {
             kind: kind.clone(),
@@ -101,7 +103,7 @@ impl History {
 }
 
 fn point(columns: &[&str], before: &Sample, now: &Sample) -> Vec<Option<f64>> {
-    // A counter that has fallen began anew: nobody knows what went through.
+    // A counter that decreased was reset, so its rate is unknown.
     let grown = |at: usize| Some(now.1.get(at)?.checked_sub(*before.1.get(at)?)? as f64);
     let value = |(at, column): (usize, &&str)| {
         let value = match column.ends_with("_us") {

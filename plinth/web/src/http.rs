@@ -1,4 +1,4 @@
-//! Connections of browsers: how many, and for how long.
+//! Accepts browser connections, and limits their number and lifetime.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -20,12 +20,13 @@ use crate::routes::{self, Site};
 use crate::throttle::Seats;
 
 const CONNECTIONS_MAX: usize = 128;
-/// A browser has six.
+/// The limit per client address. A browser opens six connections.
 const CONNECTIONS_OF_ONE_MAX: usize = 48;
 const HEAD_BYTES_MAX: usize = 32 << 10;
-/// After this a connection is closed at the end of its request, and after as long again in any case: a caller may read nothing.
+/// After this time, a connection is closed when its current request ends. After twice this time it is closed regardless, because
+/// a client may never read.
 const AGE_MAX: Duration = Duration::from_secs(120);
-/// After an error of accept(2), as without descriptors.
+/// The delay after accept(2) fails, for example for lack of file descriptors.
 pub const PAUSE: Duration = Duration::from_millis(100);
 
 pub async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, site: Arc<Site>) {

@@ -1,4 +1,4 @@
-//! The page by which a SAN is watched and steered: its server, which runs in the node daemon, and `plinth web`.
+//! The web UI for monitoring and managing a SAN: its server, which runs in the node daemon, and `plinth web`.
 //!
 //! ```text
 //!   browser ─▶ http ─▶ guard ─▶ routes ─▶ overview ◀─ report ◀─ Station ◀─ lookouts ─▶ the control socket
@@ -7,11 +7,12 @@
 //!                                 └─▶ explain, actions ─▶ the commands that an admin would type
 //! ```
 //!
-//! No request of a browser for the state waits for the storage. Each part of the node has a lookout, a thread that asks it one question
-//! at a time and leaves the answer in the `Station`: a part that hangs keeps its own lookout and nothing else, and is shown as that.
-//! While nobody looks, lookouts ask only for what the timeline and the graphs need, and other machines are not asked at all.
+//! A browser's status request never waits for storage. Each subsystem has a poller thread ("lookout") that sends one request at a
+//! time, and stores the reply in the status cache (`Station`). A hung subsystem blocks only its own poller, and is shown as
+//! unresponsive. While there are no viewers, the pollers fetch only what the timeline and graphs need, and other hosts are not
+//! queried.
 //!
-//! What explains or changes something is the command itself, in a process of its own: the page cannot do what the shell cannot.
+//! Explanations and actions run the real commands in separate processes, so the UI can do nothing that the shell cannot.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod actions;
@@ -60,57 +61,57 @@ pub use overview::fuzz as fuzz_report;
 use routes::Site;
 use station::Station;
 
-/// The operation of the control socket that answers with [`Listening`], or null.
+/// The control socket operation that returns [`Listening`], or null.
 pub const STATUS: &str = "web.status";
-/// The one that answers with a [`ServedTarget`] for each target.
+/// The control socket operation that returns a [`ServedTarget`] for each target.
 pub const TARGETS: &str = "web.targets";
-/// Where machines tell each other their part, beside the witness's 5406.
+/// The TCP port on which hosts exchange their status, next to the witness's 5406.
 pub const PEERS_PORT: u16 = 5407;
 
-/// What the server keeps, below the root.
+/// The server's state directory, relative to the root.
 const STATE: &str = "/var/lib/plinth/web";
-/// Threads for files, names and commands.
+/// The maximum number of blocking threads for file access, name resolution and commands.
 const WAITING_THREADS_MAX: usize = 64;
 
-/// How the server is started.
+/// The options for starting the server.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Stands for `/`.
+    /// The root directory that replaces `/`.
     pub root: Root,
-    /// Where browsers are served.
+    /// The listen address for browsers.
     pub address: SocketAddr,
-    /// Where other machines are, who are asked at the same port; none: [`PEERS_PORT`] at all addresses.
+    /// The listen address for other hosts, which are queried on the same port. `None` means [`PEERS_PORT`] on all addresses.
     pub peers: Option<SocketAddr>,
-    /// What has the commands.
+    /// The executable that provides the commands.
     pub program: PathBuf,
 }
 
-/// Where the page is.
+/// The web UI's address and certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listening {
-    /// For a browser.
+    /// The URL to open in a browser.
     pub url: String,
-    /// SHA-256 of the certificate; none without TLS.
+    /// The SHA-256 fingerprint of the certificate, or `None` without TLS.
     pub fingerprint: Option<String>,
 }
 
-/// A server that runs, until it is dropped.
+/// A running server, which stops on drop.
 pub struct Server {
     station: Arc<Station>,
     listening: Listening,
     _end: tokio::sync::oneshot::Sender<()>,
 }
 
-/// `ADDRESS:PORT`, or a `PORT` of this machine alone.
+/// Parses `ADDRESS:PORT`, or a bare `PORT`, which means loopback.
 pub fn address(text: &str) -> Result<SocketAddr, String> {
     let port = text.parse::<u16>().map(|port| (Ipv4Addr::LOCALHOST, port).into());
     port.or_else(|_| text.parse()).map_err(|_| "as in 8443, 10.0.0.1:8443, 0.0.0.0:8443 or [::]:8443".into())
 }
 
 impl Server {
-    /// Listens, and begins to look at the node.
+    /// Starts listening, and starts polling the node.
     pub fn start(mut options: Options) -> anyhow::Result<Server> {
-        // Commands are run in another folder.
+        // Commands run in a different working directory, so the root must be absolute.
         options.root = Root::new(std::path::absolute(options.root.dir())?);
         let asked = options.address;
         let listener = TcpListener::bind(asked).with_context(|| format!("TCP {asked}"))?;
@@ -144,12 +145,12 @@ impl Server {
         Ok(server)
     }
 
-    /// Where it is.
+    /// The server's URL and certificate fingerprint.
     pub fn listening(&self) -> &Listening {
         &self.listening
     }
 
-    /// What is wrong with the server itself.
+    /// Problems with the server itself.
     pub fn problems(&self) -> Vec<String> {
         lock(&self.station.own_problems).values().cloned().collect()
     }
@@ -161,7 +162,7 @@ impl Drop for Server {
     }
 }
 
-/// Passwords cross no network in the clear.
+/// TLS is required on any address other than loopback, so that passwords never cross a network unencrypted.
 fn is_encrypted(address: SocketAddr) -> bool {
     !address.ip().to_canonical().is_loopback()
 }
@@ -170,14 +171,14 @@ fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO).as_millis() as u64
 }
 
-/// 256 bits that nobody can guess, as text.
+/// Generates a random 256-bit token in hex.
 fn token() -> std::io::Result<String> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes).map_err(|e| std::io::Error::other(format!("no randomness: {e}")))?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Does what may wait on another thread than the server's.
+/// Runs blocking work outside the server's thread.
 async fn aside<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {

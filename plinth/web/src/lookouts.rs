@@ -1,7 +1,7 @@
-//! A thread for each part of the node, which asks it at the control socket.
+//! One poller thread per subsystem, which queries it through the control socket.
 //!
-//! A lookout waits for an answer as long as it takes. One that gave up and asked again would leave one more of the socket's few threads
-//! waiting each time, until no command got through.
+//! A poller waits for a reply indefinitely. If it timed out and retried, each attempt would block another of the socket's few
+//! threads, until no command could get through.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,11 +26,11 @@ use crate::{TARGETS, groups, lock, news, now_ms};
 
 const SECOND: Duration = Duration::from_secs(1);
 const FOR_EVER: Duration = Duration::from_secs(365 * 86_400);
-/// How old it may be where services may go, and what groups there are, while nothing says that it has changed.
+/// The maximum age of service placements and volume groups while nothing indicates a change.
 const REFRESH: Duration = Duration::from_secs(15);
-/// Services whose places are worked out in one look: each costs their manager a plan.
+/// The maximum number of services whose placement is computed per poll, because each costs the service manager a plan.
 const PLACES_MAX: usize = 16;
-/// See [`volumes`].
+/// The maximum backoff; see [`volumes`].
 const RETRY_MAX: Duration = Duration::from_secs(3600);
 
 pub const STATUS: &str = "the node's status";
@@ -43,21 +43,21 @@ pub const MOUNTS: &str = "file systems";
 pub const UNITS: &str = "targets";
 pub const BALANCERS: &str = "the load balancer";
 
-/// Why a look came to nothing.
+/// Why a poll failed.
 enum Missed {
-    /// The control socket is not open yet, or not any more.
+    /// The control socket is not open yet, or has been closed.
     Closed,
     Failed(String),
 }
 
 type Looked = Result<(), Missed>;
 
-/// What a lookout remembers.
+/// A poller's state between polls.
 #[derive(Default)]
 struct Memory {
-    /// Of the replicator's events.
+    /// The position in the replicator's event log.
     next: Option<u64>,
-    /// What its last answers were for, and when they are old.
+    /// The state on which the cached replies are based, and when each expires.
     basis: String,
     due: BTreeMap<String, Instant>,
     failures: u32,
@@ -66,9 +66,9 @@ struct Memory {
 
 struct Lookout {
     part: &'static str,
-    /// With less, it does not look.
+    /// The minimum level of interest at which it polls.
     from: Interest,
-    /// Seconds between two looks while nobody cares.
+    /// The poll interval in seconds while there are no viewers.
     idle_s: u32,
     look: fn(&Station, &mut Memory) -> Looked,
 }
@@ -91,7 +91,7 @@ static LOOKOUTS: [Lookout; 11] = [
     always(BALANCERS, 6, balancers),
     when(Interest::Elsewhere, STATUS, status),
     when(Interest::Elsewhere, VOLUMES, volumes),
-    // One node's answer is that of all.
+    // These replies are the same on every node, so only the node with the viewer polls them.
     when(Interest::Here, "where services may go", places),
     when(Interest::Here, LOCKS, locks),
 ];
@@ -128,7 +128,7 @@ impl Lookout {
     }
 }
 
-/// None: the node has no such part, or is in no cluster.
+/// Returns `None` if the node has no such subsystem, or is not in a cluster.
 fn heard<T>(answer: Result<T, CallError>) -> Result<Option<T>, Missed> {
     let absent = [NOT_JOINED, Failure::UNKNOWN_OP, Refusal::Pending.kind(), ha_locks::api::SUSPENDED];
     match answer {
@@ -209,7 +209,7 @@ fn places(station: &Station, memory: &mut Memory) -> Looked {
     if memory.basis != basis {
         memory.basis = basis;
         memory.due.clear();
-        // A failover has the manager to itself.
+        // Do not load the service manager during a failover.
         if !status.settled {
             return Ok(());
         }
@@ -219,7 +219,7 @@ fn places(station: &Station, memory: &mut Memory) -> Looked {
     due.retain(|service| memory.due.get(&service.name).is_none_or(|due| *due <= Instant::now()));
     due.sort_by_key(|service| memory.due.get(&service.name).copied());
     for ServiceStatus { name, .. } in due.into_iter().take(PLACES_MAX) {
-        // Without quorum there is no decision, and the cluster's state says so.
+        // This fails without quorum, which the cluster's state already shows.
         let explained = ask_for(station, op::EXPLAIN, &About { service: name.clone(), without: Vec::new() });
         let mut facts = lock(&station.facts);
         match explained {
@@ -240,7 +240,7 @@ fn locks(station: &Station, _: &mut Memory) -> Looked {
 }
 
 fn replicas(station: &Station, memory: &mut Memory) -> Looked {
-    // A node whose replicator does not run has no replica, and its status says why.
+    // If the replicator is not running, the node has no replicas, and its status says why.
     let all: Vec<Resource> =
         match tool::ask(&station.options.root, replicator_engine::api::VIEW, &(), FOR_EVER) {
             Err(CallError::Refused(_)) => Vec::new(),
@@ -262,7 +262,8 @@ fn replicas(station: &Station, memory: &mut Memory) -> Looked {
     Ok(())
 }
 
-/// The commands give up on a disk that hangs, and the daemon does not: after each failure the pause is twice as long.
+/// Polls the volumes. The delay doubles after each failure, because the commands time out on a hung disk while the daemon stays
+/// blocked.
 fn volumes(station: &Station, memory: &mut Memory) -> Looked {
     let active: Vec<clvm_engine::api::Active> = ask(station, clvm_engine::api::LIST)?.unwrap_or_default();
     let basis: String = active.iter().map(|volume| volume.uuid.as_str()).collect();
@@ -309,7 +310,7 @@ fn targets(station: &Station, _: &mut Memory) -> Looked {
 }
 
 fn disks(station: &Station, _: &mut Memory) -> Looked {
-    // The same as of the replicator.
+    // If the initiator is not running, the node has no disks, and its status says why.
     let now: Vec<_> = match tool::ask(&station.options.root, "iscsi.disks", &(), FOR_EVER) {
         Err(CallError::Refused(_)) => Vec::new(),
         answer => heard(answer)?.unwrap_or_default(),
