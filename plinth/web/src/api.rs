@@ -1,6 +1,6 @@
-//! What the page asks, and what it is answered. All of it is JSON below `/api/v1`.
+//! The web UI's JSON API, under `/api/v1`.
 //!
-//! | request | body | answer |
+//! | request | body | reply |
 //! |---|---|---|
 //! | `POST session` | [`Login`] | [`Session`], and a cookie |
 //! | `GET session` | | [`Session`] |
@@ -10,12 +10,14 @@
 //! | `GET events` | | [`Events`] |
 //! | `POST explain` | [`Topic`] | [`Explanation`] |
 //! | `POST plan` | [`Action`] | [`Plan`]: nothing is changed |
-//! | `POST confirm` | [`Confirm`] | [`Job`], at once; [`Overview::jobs`] tells how it ends |
+//! | `POST confirm` | [`Confirm`] | [`Job`], immediately; [`Overview::jobs`] reports the result |
 //!
-//! All but the login need the cookie, and all that are no `GET` the header `X-Plinth-Csrf` with [`Session::csrf`]. A body is
-//! `application/json`. A refusal is an [`Error`]: 400, 401 (log in), 403, 404, 409 (not possible now), 413, 429 (with `Retry-After`), 503.
+//! All requests except the login need the cookie. Those that are not `GET` also need the header `X-Plinth-Csrf` with
+//! [`Session::csrf`]. Bodies are `application/json`. A rejected request returns an [`Error`]: status 400, 401 (login required),
+//! 403, 404, 409 (not possible now), 413, 429 (with `Retry-After`) or 503.
 //!
-//! Times are milliseconds since 1970 by the clock of the machine that saw the thing. Later releases add fields and words, and take none away.
+//! Times are Unix timestamps in milliseconds, from the clock of the host that made the observation. Later releases may add fields
+//! and values, but never remove any.
 #![allow(missing_docs, reason = "a field has a text where its name does not say it all")]
 
 use serde::{Deserialize, Serialize};

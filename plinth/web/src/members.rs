@@ -1,4 +1,4 @@
-//! The cluster, its nodes, services and locks, as the page shows what one node sees of them.
+//! Converts one node's view of the cluster, its nodes, services and locks for the web UI.
 
 use base::NodeId;
 use ha_conf::rm::Score;
@@ -11,9 +11,9 @@ use crate::api::{
 use crate::facts::{Facts, View};
 use crate::report::topic;
 
-/// A wait for a lock that is no ordinary one any more.
+/// A lock wait that lasts longer than this is reported as a problem.
 const LONG_WAIT_S: f64 = 5.0;
-/// The state of a service that may run on a node of which this one hears nothing.
+/// The state of a service that may be running on a node from which this node has no information.
 pub const UNKNOWN: &str = "unknown";
 
 fn member_votes(view: &View) -> Vec<u32> {
@@ -25,7 +25,8 @@ fn member_votes(view: &View) -> Vec<u32> {
         .collect()
 }
 
-/// How many of the members may go, those with the most votes first; the device votes for those who are left.
+/// How many members can fail without losing quorum, assuming that those with the most votes fail first and the quorum device
+/// votes for the survivors.
 fn may_lose(mut votes: Vec<u32>, spare: u32) -> u32 {
     votes.sort_unstable_by(|one, other| other.cmp(one));
     votes.pop();
@@ -41,7 +42,7 @@ fn spare_votes(view: &View) -> Option<u32> {
     quorum.quorate.then(|| quorum.total.saturating_sub(quorum.quorum))
 }
 
-/// What the death of a member with `votes` means. `others` are the votes of the other members, without the device's.
+/// Describes the effect of losing a member with `votes`. `others` are the other members' votes, excluding the quorum device's.
 fn if_lost(votes: u32, spare: u32, others: u32, needed: u32, is_master: bool) -> &'static str {
     if votes > spare || others == 0 {
         "quorum is lost"
@@ -87,7 +88,7 @@ pub fn cluster(view: &View, me: &str) -> Cluster {
     }
 }
 
-/// Its word, its level, and what is to be said of it.
+/// A node's state name, its level, and the problem to report, if any.
 fn standing(facts: &Facts, view: &View, node: &NodeStatus) -> (&'static str, Level, Option<(Level, String)>) {
     let name = &node.name;
     if let Some(victim) = view.fencing.victims.iter().find(|victim| victim.node == node.id) {
@@ -114,7 +115,7 @@ fn standing(facts: &Facts, view: &View, node: &NodeStatus) -> (&'static str, Lev
     (word, level, Some((Level::Warn, format!("{name} {text}"))))
 }
 
-/// The nodes, and what is wrong with the cluster.
+/// The cluster's nodes and problems.
 pub fn nodes(facts: &Facts, view: &View, me: &str) -> (Vec<Machine>, Vec<Problem>) {
     let problem = |level, text, kind, name: &str| Problem {
         level,
@@ -179,7 +180,7 @@ fn level(state: ServiceState) -> Level {
     }
 }
 
-/// Its word and its level. Without a coordinator a node knows only what runs on itself.
+/// A service's state name and level. Without a coordinator, a node knows only about the services that it runs itself.
 pub fn state(status: &Status, service: &ServiceStatus) -> (&'static str, Level) {
     match service.state {
         ServiceState::Stopped if status.coordinator.is_none() => (UNKNOWN, Level::Warn),
@@ -207,7 +208,8 @@ fn places(status: &Status, Explained { explanation, deaths, .. }: &Explained) ->
     for candidate in &explanation.nodes {
         let name = &candidate.node;
         let takes_over = deaths.iter().any(|(_, after)| after.planned.iter().any(|spot| spot.node == *name));
-        // A service that is colocated with a promoted replica scores badly on the secondary, but can move there with the role.
+        // A service that is colocated with a promoted replica has a negative score on the secondary, but can move there with the
+        // role.
         let follows = takes_over && !candidate.chosen && candidate.score < Score::ZERO;
         let allowed = is_online(name) && (candidate.score >= Score::ZERO || follows);
         let terms =

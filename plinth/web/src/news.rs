@@ -1,4 +1,4 @@
-//! Events, from what a part said before and what it says now.
+//! Derives events by comparing a subsystem's previous and current replies.
 
 use gfs2_fs::api::Mount;
 use ha_manager::api::{ServiceState, Status};
@@ -31,7 +31,7 @@ pub fn cluster(before: Option<&View>, now: Option<&View>) -> Vec<Event> {
             .collect();
     };
     let (were, are) = (members(before), members(now));
-    // Who went and came between two looks has come at another epoch.
+    // Compare the join epoch too, to detect a node that left and rejoined between two polls.
     let lacks = |all: &[&NodeStatus], one: &NodeStatus| {
         !all.iter().any(|n| (n.id, n.joined_at) == (one.id, one.joined_at))
     };
@@ -40,7 +40,7 @@ pub fn cluster(before: Option<&View>, now: Option<&View>) -> Vec<Event> {
     for node in were.iter().filter(|node| lacks(&are, node)) {
         say(Kind::View, Level::Warn, format!("{} has left the cluster", node.name));
     }
-    // It is this node that comes to the others.
+    // If there were no members before, only this node has joined; the others were already there.
     for node in
         are.iter().filter(|node| lacks(&were, node) && (!were.is_empty() || node.id == view.cluster.me))
     {
@@ -54,7 +54,7 @@ pub fn cluster(before: Option<&View>, now: Option<&View>) -> Vec<Event> {
             false => say(Kind::View, Level::Bad, format!("quorum is lost for {names}: {}", quorum.why)),
         }
     }
-    // A node that joins is told what was done long ago.
+    // A node that joins receives the old history, which must not be reported as new events.
     let Some(before) = before.filter(|before| before.cluster.quorum.quorate || before.cluster.has_state)
     else {
         return news;
@@ -104,7 +104,7 @@ pub fn services(before: &Status, now: &Status) -> Vec<Event> {
         } else {
             format!(" on {}", service.owners.join(", "))
         };
-        // They are over in a moment, and what follows says more.
+        // Skip these transient states, because the state that follows is more informative.
         if ![ServiceState::Starting, ServiceState::Stopping].contains(&service.state) {
             let text = crate::members::sentence(&service.name, word) + &on;
             news.push(event(Kind::Service, level, text));
@@ -113,7 +113,7 @@ pub fn services(before: &Status, now: &Status) -> Vec<Event> {
     news
 }
 
-/// From a line of `drbdsetup events2`.
+/// Builds an event from a line of `drbdsetup events2`.
 pub fn replica(told: &replicator_engine::api::Event) -> Option<Event> {
     const WELL: [&str; 6] = ["Connected", "Established", "UpToDate", "Primary", "Secondary", "no"];
     let (object, rest) = told.text.strip_prefix("change ")?.split_once(' ')?;
@@ -128,7 +128,7 @@ pub fn replica(told: &replicator_engine::api::Event) -> Option<Event> {
         "suspended" => Some("suspended"),
         _ => None,
     };
-    // A node without a peer tries again and again.
+    // Skip connection attempts, because a node without a peer retries continuously.
     let is_a_try = |value: &str| ["Connecting", "Unconnected"].contains(&value);
     let changes: Vec<(&str, &str)> = pairs()
         .filter_map(|(key, value)| Some((what(key)?, value)))

@@ -1,21 +1,21 @@
-//! The reports of all machines as one picture.
+//! Merges the reports of all hosts into one overview.
 
 use crate::api::{Level, Machine, Overview, Problem, Topic, TopicKind};
 use crate::facts::Group;
 use crate::now_ms;
 use crate::report::{Report, topic};
 
-/// In an overview; one more says that there are others.
+/// The maximum number of problems in an overview. One extra entry counts the rest.
 const PROBLEMS_MAX: usize = 100;
-/// A file system with less than its size divided by this free is reported.
+/// A file system is reported as nearly full if less than `1 / FULL_DIVISOR` of it is free.
 const FULL_DIVISOR: u64 = 50;
 
-/// What is known of a machine.
+/// What is known about one host.
 pub struct Sight {
     pub name: String,
-    /// See [`Machine::role`].
+    /// The host's role; see [`Machine::role`].
     pub role: String,
-    /// None: it was asked a moment ago, for the first time.
+    /// `None` while the first request is still in flight.
     pub report: Option<Result<Report, String>>,
 }
 
@@ -25,12 +25,12 @@ impl Sight {
     }
 }
 
-/// The first of `sights` is this machine.
+/// Builds the overview. The first of `sights` must be this host.
 pub fn of(sights: &[Sight]) -> Overview {
     let reports = || sights.iter().filter_map(Sight::told);
     let machine = sights.first().map(|own| own.name.clone()).unwrap_or_default();
     let mut all = Overview { at_ms: now_ms(), machine, ..Overview::default() };
-    // A node that has left its cluster still shows it.
+    // Use the first node that has a view, so that a node that has left its cluster can still show it.
     let mut views =
         sights.iter().filter(|sight| sight.role == "node").filter_map(|sight| sight.told()?.common.clone());
     if let Some(common) = views.next() {
@@ -98,7 +98,7 @@ fn add_machine(all: &mut Overview, sight: &Sight) {
         None => machine.silent = Some("it is being asked".into()),
         Some(Err(why)) => {
             machine.silent = Some(why.clone());
-            // Of a node that is gone nothing else is to be expected.
+            // Do not report silence from a node that is already known to be down.
             if machine.level < Level::Bad {
                 machine.level = Level::Warn;
                 let text = format!("{name} does not tell its part: {why}");
@@ -130,7 +130,7 @@ fn add_storage(all: &mut Overview, groups: &mut Vec<Group>, report: Report) {
         }
     }
     for system in report.file_systems {
-        // A device's name means nothing on another machine.
+        // Do not merge by device path, which is meaningful only on its own host.
         match all
             .file_systems
             .iter_mut()
@@ -165,7 +165,7 @@ fn add_storage(all: &mut Overview, groups: &mut Vec<Group>, report: Report) {
     all.balancers.extend(report.balancers);
 }
 
-/// What does not work. What only works less well is in the machines' own lines.
+/// The problems with storage, locks, services and load balancers. Lesser degradations are in each host's own status lines.
 fn troubles(all: &Overview) -> Vec<Problem> {
     let mut found = Vec::new();
     let mut say = |level, machine: Option<&String>, explain: &Topic, text| {
@@ -234,7 +234,7 @@ fn troubles(all: &Overview) -> Vec<Problem> {
     found
 }
 
-/// What several machines say is said once.
+/// Adds a host's problem, merging identical lines from several hosts.
 fn add_line(all: &mut Overview, machine: &str, line: &str) {
     match all.problems.iter_mut().find(|known| known.text == line) {
         Some(known) => known.machines.push(machine.to_owned()),
@@ -247,7 +247,7 @@ fn add_line(all: &mut Overview, machine: &str, line: &str) {
     }
 }
 
-/// For the fuzzer: what another machine tells of itself, and what it asks.
+/// For the fuzzer: parses `input` as another host's report and as its request.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(input: &[u8]) {
     drop(serde_json::from_slice::<crate::channel::Question>(input));

@@ -1,4 +1,4 @@
-//! The other machines of this node's SAN: those that cluster.conf names. Each is asked by a task of its own, while a browser looks.
+//! The other hosts of this node's SAN, as listed in cluster.conf. While there is a viewer, a separate task polls each of them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -22,21 +22,21 @@ use crate::timeline::{self, EVENTS_MAX};
 use crate::{PEERS_PORT, aside, explain, lock, now_ms};
 
 const MACHINES_MAX: usize = 2 * base::NODES_MAX;
-/// Of one machine, that are tried.
+/// The maximum number of addresses to try per host.
 const ADDRESSES_MAX: usize = 4;
-/// Between two questions to a machine, and two looks at cluster.conf.
+/// The base interval for polling a host and for rereading cluster.conf.
 const PERIOD: Duration = Duration::from_secs(1);
-/// For a name, a connection, a report.
+/// The timeout for name resolution, for connecting, and for a report.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// How long the first request after a pause waits for the others.
+/// How long the first request after an idle period waits for the other hosts.
 const FRESH: Duration = Duration::from_millis(1200);
 
-/// A machine of cluster.conf.
+/// A host that cluster.conf lists.
 #[derive(Clone, PartialEq, Eq)]
 struct Listed {
     name: String,
     is_node: bool,
-    /// What leads to it.
+    /// The names or addresses at which it can be reached.
     hosts: Vec<String>,
 }
 
@@ -45,12 +45,12 @@ struct Roster {
     cluster: String,
     keys: Keys,
     machines: Vec<Listed>,
-    /// Which node this is, as far as files tell.
+    /// This node's name, as far as the files determine it.
     me: Option<String>,
 }
 
 impl Roster {
-    /// What is wrong with the files, the node's status says.
+    /// Ignores errors in the files, because the node's status reports them.
     fn read(root: &Root, host: &str) -> Roster {
         let Ok(conf) = ha_engine::configured(root) else { return Roster::default() };
         let node = |node: &ha_conf::ClusterNode| Listed {
@@ -75,10 +75,10 @@ impl Roster {
     }
 }
 
-/// What a machine has told. Its graphs and events stay when it falls silent.
+/// The data received from a host. Its graphs and events are retained if it stops responding.
 #[derive(Default)]
 struct Heard {
-    /// Since when a task asks it.
+    /// When the task that polls the host started.
     followed: Option<Instant>,
     report: Option<Result<Report, String>>,
     clock_ms: Option<u64>,
@@ -89,7 +89,7 @@ struct Heard {
 
 pub struct Peers {
     station: Arc<Station>,
-    /// When cluster.conf was read; held while it is.
+    /// When cluster.conf was last read. The lock is held during the read.
     read: tokio::sync::Mutex<Option<Instant>>,
     roster: Mutex<Arc<Roster>>,
     heard: Mutex<BTreeMap<String, Heard>>,
@@ -114,7 +114,7 @@ impl Peers {
         self.roster().machines.iter().filter(|machine| machine.name != me).cloned().collect()
     }
 
-    /// A browser looks: all machines are asked from now on, and those that were not are given a moment.
+    /// Registers a viewer. Starts polling all hosts, and waits briefly for those that were not being polled.
     pub async fn watch(self: &Arc<Self>) {
         self.station.wake(Interest::Here);
         self.reread().await;
@@ -219,7 +219,7 @@ impl Peers {
         }));
     }
 
-    /// Does something with what each other machine has told. One that has two names in cluster.conf counts once.
+    /// Calls `what` with each other host's data. A host that has two names in cluster.conf counts once.
     fn each<T>(&self, mut what: impl FnMut(&Listed, &Heard) -> T) -> Vec<T> {
         let (others, all, unasked) = (self.others(), lock(&self.heard), Heard::default());
         let mut seen = vec![self.station.instance.as_str()];
@@ -235,7 +235,7 @@ impl Peers {
         found
     }
 
-    /// This machine first.
+    /// The latest report of every host, starting with this one.
     pub fn sights(&self) -> Vec<Sight> {
         let name = self.station.name();
         let report = Report::of(&self.station, &name);
@@ -261,7 +261,7 @@ impl Peers {
         api::Events { events: timeline::merge(all) }
     }
 
-    /// Asks a machine, which may be this one.
+    /// Sends a request to a host, which may be this one.
     pub async fn ask<T: DeserializeOwned>(
         self: &Arc<Self>,
         name: &str,

@@ -1,4 +1,4 @@
-//! All that one machine has to tell, for its own page or for that of another one.
+//! One host's complete report, for its own web UI or that of another host.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,17 +13,17 @@ use crate::{is_encrypted, lock, members, storage};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
-    /// See [`Station::instance`].
+    /// Identifies the reporting server; see [`Station::instance`].
     pub instance: String,
-    /// The node of its cluster that it is.
+    /// The host's node name in its cluster.
     pub node: Option<String>,
     pub page: Option<String>,
     pub version: String,
     pub uptime_s: Option<u64>,
     pub engines: Vec<String>,
-    /// What is not as it should be on this machine.
+    /// The problems on this host.
     pub degraded: Vec<String>,
-    /// See [`Station::is_behind`].
+    /// Whether some of the data is stale; see [`Station::is_behind`].
     pub is_behind: bool,
     pub common: Option<Common>,
     pub replicas: Vec<Replica>,
@@ -34,7 +34,7 @@ pub struct Report {
     pub balancers: Vec<Balancer>,
 }
 
-/// What all nodes have in common, as this one sees it.
+/// The cluster-wide state, as this node sees it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Common {
@@ -50,7 +50,7 @@ pub fn topic(kind: TopicKind, machine: &str, name: &str) -> Topic {
 }
 
 impl Report {
-    /// `me` is what who asks calls this machine.
+    /// Builds the report. `me` is the requester's name for this host.
     pub fn of(station: &Station, me: &str) -> Report {
         let silent = station.silent_parts().into_values().chain(station.timeline.problem());
         let is_behind = station.is_behind();
@@ -85,13 +85,13 @@ impl Report {
         }
     }
 
-    /// What a node tells a cluster that it only serves.
+    /// Reduces the report to what a node reveals to a cluster that it serves but does not belong to.
     pub fn for_guests(self) -> Report {
         let Report { instance, version, uptime_s, engines, is_behind, targets, .. } = self;
         Report { instance, version, uptime_s, engines, is_behind, targets, ..Report::default() }
     }
 
-    /// Whether it has such a thing. No other name gets to a command.
+    /// Whether the report contains this topic. Only names that pass this check reach a command.
     pub fn has(&self, wanted: &Topic) -> bool {
         let common = || self.common.iter();
         let sides = self.replicas.iter().flat_map(|replica| &replica.sides);
@@ -105,7 +105,7 @@ impl Report {
             .chain(self.targets.iter().map(|target| &target.explain))
             .chain(self.disks.iter().map(|disk| &disk.explain))
             .chain(self.balancers.iter().map(|balancer| &balancer.explain));
-        // These take no name; a wait for a lock is often over before somebody asks.
+        // These topics take no name. A lock wait has often ended by the time it is requested.
         matches!(wanted.kind, TopicKind::Machine | TopicKind::Locks) || all.any(|known| known == wanted)
     }
 }

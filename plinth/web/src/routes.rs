@@ -1,4 +1,4 @@
-//! The requests of [`crate::api`], and who may make them.
+//! The request handlers of [`crate::api`], and their authorization.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -28,14 +28,14 @@ use crate::{aside, files, is_encrypted, lock, overview, users};
 type Answer = Result<Response, Refusal>;
 type Shared = State<Arc<Site>>;
 
-/// All that requests have in common.
+/// The state that all requests share.
 pub struct Site {
     pub station: Arc<Station>,
     pub peers: Arc<Peers>,
     pub jobs: Jobs,
     sessions: Mutex<Sessions>,
     logins: Mutex<Logins>,
-    /// One password at a time: each takes a processor, and 19 MiB.
+    /// Limits password hashing to one at a time, because each hash takes a CPU and 19 MiB.
     hashing: Arc<Semaphore>,
 }
 
@@ -79,7 +79,7 @@ pub fn router(site: Arc<Site>) -> Router {
     Router::new().nest(PREFIX, api).fallback(get(file)).layer(guard).with_state(site)
 }
 
-/// Those who have not logged in are not told where files are.
+/// Logs the error and returns a generic one, so that unauthenticated clients do not learn file paths.
 fn no_users(why: impl std::fmt::Display) -> Refusal {
     tracing::error!("web: nobody can log in: {why}");
     Refusal::Unavailable("the file of users cannot be read; the daemon's log says why".into())
@@ -135,7 +135,7 @@ async fn login(
         users::admit(&root, &asked, &password)
     };
     let Some(user) = aside(admit).await.map_err(no_users)? else {
-        // Not the name: it may be a password in the wrong field.
+        // Do not log the name, because it may be a password typed in the wrong field.
         tracing::warn!("web: a wrong login from {from}");
         return Err(Refusal::Login("the name or the password is wrong"));
     };

@@ -1,4 +1,4 @@
-//! Who is logged in, and what each of them was asked to confirm. In memory alone: a restart ends them.
+//! Login sessions, and the plans that await confirmation in each. They are held only in memory, so a restart ends them.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -8,22 +8,22 @@ use crate::api::{Action, Plan};
 use crate::token;
 use crate::users::User;
 
-/// A session ends after so long without a request, and after so long in any case.
+/// A session's idle timeout and maximum lifetime.
 const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
 const AGE_MAX: Duration = Duration::from_secs(12 * 3600);
-/// Of one user; the one that was not used for the longest makes room.
+/// The maximum number of sessions per user. Beyond it, the least recently used session ends.
 const SESSIONS_MAX: usize = 32;
-/// Plans of one session that wait for their confirmation, and for how long.
+/// The maximum number of unconfirmed plans per session, and their lifetime.
 const PLANS_MAX: usize = 8;
 const PLAN_AGE_MAX: Duration = Duration::from_secs(120);
 
-/// Somebody who has logged in.
+/// A logged-in user.
 #[derive(Clone)]
 pub struct Who {
-    /// What the cookie has.
+    /// The session token, which the cookie contains.
     pub token: String,
     pub name: String,
-    /// As the file had it then.
+    /// The user's record at the time of the login.
     pub user: User,
     pub csrf: String,
 }
@@ -67,7 +67,7 @@ impl Sessions {
         self.0.remove(token);
     }
 
-    /// Gives the plan with what confirms it.
+    /// Stores a plan in the session, and returns it with its confirmation token.
     pub fn offer(&mut self, who: &Who, action: Action, plan: Plan, now: Instant) -> io::Result<Plan> {
         let plan = Plan { token: token()?, valid_s: PLAN_AGE_MAX.as_secs(), ..plan };
         if let Some(session) = self.0.get_mut(&who.token) {
@@ -77,7 +77,7 @@ impl Sessions {
         Ok(plan)
     }
 
-    /// What `token` confirms, once.
+    /// Removes and returns the plan that `token` confirms, so that each token works only once.
     pub fn redeem(&mut self, who: &Who, token: &str, now: Instant) -> Option<(Action, Plan)> {
         let plans = &mut self.0.get_mut(&who.token)?.plans;
         let (made, action, plan) = plans.remove(plans.iter().position(|(.., plan)| plan.token == token)?)?;

@@ -1,4 +1,4 @@
-//! Where lookouts leave what they have seen, and learn whether anybody cares.
+//! The status cache. Pollers store their replies here, and learn whether there are viewers.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -16,32 +16,32 @@ use crate::history::History;
 use crate::timeline::{Kind, Timeline, event};
 use crate::{Options, STATE, is_encrypted, lock, now_ms, token};
 
-/// Somebody looks for so long after a request.
+/// How long a viewer counts as present after a request.
 const INTEREST: Duration = Duration::from_secs(10);
-/// How long the first request after a pause waits for news.
+/// How long the first request after an idle period waits for fresh data.
 const FRESH: Duration = Duration::from_millis(700);
-/// Between two looks of who waits for them.
+/// The poll interval while waiting for fresh data.
 pub const GLANCE: Duration = Duration::from_millis(20);
-/// A part that takes longer is said not to answer.
+/// A subsystem that takes longer than this is reported as unresponsive.
 const STUCK: Duration = Duration::from_secs(5);
-/// Commands that explain something, at a time.
+/// The maximum number of concurrent explain commands.
 const EXPLAINERS_MAX: usize = 4;
 const OUTPUT_BYTES_MAX: usize = 4 << 20;
 
-/// Who looks.
+/// Whether there is a viewer, and on which host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Interest {
     Nobody,
-    /// A browser, at the page of another machine.
+    /// A browser is viewing another host's web UI.
     Elsewhere,
     Here,
 }
 
 #[derive(Default)]
 struct Look {
-    /// Since when it waits for an answer.
+    /// When the poller's outstanding request began.
     began: Option<Instant>,
-    /// The last awakening that it has looked after.
+    /// The value of `awakenings` at the start of its last completed poll.
     answered: Option<u64>,
     problem: Option<String>,
 }
@@ -49,7 +49,7 @@ struct Look {
 #[derive(Default)]
 struct Watch {
     until: BTreeMap<Interest, Instant>,
-    /// How often interest has grown, and when last.
+    /// How often the level of interest has risen, and when it last did.
     awakenings: u64,
     woken: Option<Instant>,
     looks: BTreeMap<&'static str, Look>,
@@ -73,7 +73,7 @@ impl Watch {
 pub struct Station {
     pub options: Options,
     pub host: String,
-    /// By this a machine sees that it has asked itself.
+    /// A random ID, by which a host detects that it has queried itself.
     pub instance: String,
     pub facts: Mutex<Facts>,
     pub history: Mutex<History>,
@@ -109,12 +109,12 @@ impl Station {
         })
     }
 
-    /// What this machine is called.
+    /// This host's node name, or else its host name.
     pub fn name(&self) -> String {
         lock(&self.facts).name.clone().unwrap_or_else(|| self.host.clone())
     }
 
-    /// The page's address, for somebody who reaches this machine as `host`.
+    /// The web UI's URL for a client that reaches this host as `host`.
     pub fn url(&self, host: &str) -> String {
         let address = self.options.address;
         let scheme = if is_encrypted(address) { "https" } else { "http" };
@@ -125,7 +125,7 @@ impl Station {
         }
     }
 
-    /// Runs one of our commands on this node. Gives whether its exit code is 0, and what it said.
+    /// Runs a Plinth command on this node. Returns whether it succeeded, and its output.
     pub fn run(&self, command: &[&str], limit: Duration) -> Result<(bool, String), String> {
         let root: [(&str, &OsStr); 1] = [(ROOT_VARIABLE, self.options.root.dir().as_os_str())];
         let program = Program {
@@ -140,7 +140,7 @@ impl Station {
         Ok((ended.status.success(), ended.first(OUTPUT_BYTES_MAX)))
     }
 
-    /// Says once what is wrong with the server itself, or that it is over.
+    /// Sets or clears a problem with the server itself. A new problem is logged once.
     pub fn set_problem(&self, about: &'static str, problem: Option<String>) {
         let mut all = lock(&self.own_problems);
         let Some(problem) = problem else { return drop(all.remove(about)) };
@@ -153,7 +153,7 @@ impl Station {
         lock(&self.watch).interest()
     }
 
-    /// Somebody looks.
+    /// Records that there is a viewer, and wakes the pollers if the level of interest rises.
     pub fn wake(&self, interest: Interest) {
         let mut watch = lock(&self.watch);
         if watch.interest() < interest {
@@ -164,12 +164,12 @@ impl Station {
         watch.until.insert(interest, Instant::now() + INTEREST);
     }
 
-    /// Whether something is still older than the last [`Station::wake`].
+    /// Whether any data is still older than the last [`Station::wake`].
     pub fn is_behind(&self) -> bool {
         lock(&self.watch).is_behind()
     }
 
-    /// Waits a moment for what is younger than the last [`Station::wake`].
+    /// Waits briefly for data that is newer than the last [`Station::wake`].
     pub async fn freshen(&self) {
         let is_due = || {
             let watch = lock(&self.watch);
@@ -180,7 +180,7 @@ impl Station {
         }
     }
 
-    /// Has the lookout for `part` look; gives what [`Station::rest`] needs.
+    /// Runs one poll of `part`, and returns the value to pass to [`Station::rest`].
     pub fn look(&self, part: &'static str, look: impl FnOnce(Interest) -> Result<(), String>) -> u64 {
         let (interest, awakening) = {
             let mut watch = lock(&self.watch);
@@ -192,7 +192,8 @@ impl Station {
         awakening
     }
 
-    /// Until the clock is at a multiple of `period`, so that all wake together, or somebody begins to look. False: the server has ended.
+    /// Sleeps until a viewer arrives or the clock reaches a multiple of `period`, so that all pollers wake together. Returns
+    /// false if the server has stopped.
     pub fn rest(&self, awakening: u64, period: Duration) -> bool {
         let period = (period.as_millis() as u64).max(1);
         let pause = Duration::from_millis(period - now_ms() % period);
@@ -201,7 +202,7 @@ impl Station {
         !waited.unwrap_or_else(PoisonError::into_inner).0.is_over
     }
 
-    /// Parts that do not answer, each with a sentence.
+    /// The subsystems that do not respond, each with a message.
     pub fn silent_parts(&self) -> BTreeMap<&'static str, String> {
         let watch = lock(&self.watch);
         let why = |(&part, look): (&&'static str, &Look)| {

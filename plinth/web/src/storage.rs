@@ -1,4 +1,4 @@
-//! What one machine has of replicas, volumes, file systems, targets, disks and load balancers, as the page shows it.
+//! Converts one host's replicas, volumes, file systems, targets, disks and load balancers for the web UI.
 
 use lvs_engine::api::{ServerReport, ServiceReport, Standing};
 use replicator_engine::api::{Resource, Volume};

@@ -1,4 +1,4 @@
-//! What this machine answers when it is asked for its part: by its own page, or by another machine that has a cluster's key.
+//! Answers requests for this host's status, from its own web UI or from another host that has a cluster key.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -25,37 +25,37 @@ use crate::{PEERS_PORT, aside, explain, history, http, lock, now_ms};
 
 const CONNECTIONS_MAX: usize = 128;
 const CONNECTIONS_OF_ONE_MAX: usize = 16;
-/// For a handshake, the next question, and for an answer to be taken.
+/// The timeout for the handshake, for the next request, and for sending a reply.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Between two looks at the keys, and two tries to listen.
+/// The interval between rereads of the keys, and between attempts to listen.
 const RETRY: Duration = Duration::from_secs(2);
-/// Samples are told again for so long: one may have been taken while the last answer was made.
+/// Samples are resent for this long, because one may have been taken while the last reply was being built.
 const OVERLAP_MS: u64 = 1000;
 
-/// What somebody is to this machine.
+/// The requester's relationship to this host.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Asker {
-    /// Itself, or a node of its cluster.
+    /// This host itself, or a node of its cluster.
     Own,
-    /// A cluster that it serves, while it is in none.
+    /// A cluster that this host serves, while the host is not in a cluster itself.
     Served,
-    /// A cluster that it serves beside its own, of which that learns nothing.
+    /// A cluster that this host serves in addition to its own. It learns nothing about the host's own cluster.
     Guest,
 }
 
-/// The keys, and the name of the own cluster.
+/// The cluster keys, and the name of this host's own cluster.
 #[derive(Default)]
 struct Ring(Keys, Option<String>);
 
 impl Ring {
-    /// What is wrong with them, the witness says.
+    /// Ignores invalid keys, because the witness reports them.
     fn read(root: &Root) -> Ring {
         let own = ha_engine::is_configured(root).then(|| ha_engine::configured(root).map(|conf| conf.name));
         Ring(read_keys(root).0, own.map(Result::unwrap_or_default))
     }
 }
 
-/// The ring as the files had it a moment ago.
+/// A briefly cached copy of the keys.
 #[derive(Default)]
 struct Rings(tokio::sync::Mutex<Option<(Instant, Arc<Ring>)>>);
 
@@ -81,7 +81,7 @@ async fn listen(at: Option<SocketAddr>) -> std::io::Result<TcpListener> {
     }
 }
 
-/// Listens from the moment at which this machine has a key.
+/// Listens for other hosts as soon as this host has a key.
 pub async fn serve(station: Arc<Station>) {
     let listener = loop {
         let (root, at) = (station.options.root.clone(), station.options.peers);
@@ -124,7 +124,8 @@ async fn talk(station: &Arc<Station>, stream: TcpStream, rings: &Rings) -> Resul
     let key = |ring: &Ring| ring.0.get(&cluster).map(|key| key.0);
     loop {
         let question: Value = timeout(PATIENCE, channel.receive()).await.map_err(late)??;
-        // A connection lasts for as long as it asks: its key may go meanwhile, and this machine may join a cluster.
+        // Recheck on each request, because connections are long-lived: the key may have been removed, or this host may have
+        // joined a cluster.
         let ring = rings.now(station).await;
         if key(&ring) != key(&first) {
             return Err(format!("its key of {cluster} counts no more"));

@@ -1,4 +1,4 @@
-//! How often and how much one caller may: logins, and connections.
+//! Per-client limits on login attempts and connections.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 
 use crate::lock;
 
-/// Wrong logins after which a caller has to wait, twice as long after each further one.
+/// The number of failed logins after which a client must wait. The wait doubles with each further failure.
 const FREE: u32 = 5;
 const WAIT_MAX: Duration = Duration::from_secs(300);
-/// They are forgotten after so long without one.
+/// Failures are forgotten after this long without another one.
 const MEMORY: Duration = Duration::from_secs(900);
-/// Callers that are told apart; all others count as one.
+/// The maximum number of clients that are tracked separately. All others share one entry.
 const CALLERS_MAX: usize = 4096;
 
-/// One machine has all addresses of loopback, and may have a whole network of IPv6.
+/// The key that identifies a client. One host has all loopback addresses, and may have a whole IPv6 /64.
 fn caller(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         address if address.is_loopback() => Ipv4Addr::LOCALHOST.into(),
@@ -24,12 +24,13 @@ fn caller(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Logins by where they come from. Not by their user: anybody could lock the admin out.
+/// Failed logins by source address. They are not counted per user, because anyone could then lock the administrator out.
 #[derive(Default)]
 pub struct Logins(HashMap<IpAddr, (u32, Instant)>);
 
 impl Logins {
-    /// Counts a try as wrong before it is looked at, so that many at once get no further; or says how long the caller has to wait.
+    /// Counts an attempt as failed before it is checked, so that concurrent attempts gain nothing. If the client is throttled,
+    /// returns how long it must wait.
     pub fn begin(&mut self, from: IpAddr, now: Instant) -> Result<(), Duration> {
         self.0.retain(|_, (_, last)| now - *last < MEMORY);
         let has_room = self.0.len() < CALLERS_MAX || self.0.contains_key(&caller(from));
@@ -45,7 +46,8 @@ impl Logins {
         Ok(())
     }
 
-    /// That try was right. Earlier ones still count: who has one password gets no more guesses at another.
+    /// Takes back one attempt after a successful login. Earlier failures still count, so knowing one password gives no extra
+    /// guesses at another.
     pub fn was_right(&mut self, from: IpAddr) {
         if let Some((wrong, _)) = self.0.get_mut(&caller(from)) {
             *wrong = wrong.saturating_sub(1);
@@ -53,14 +55,14 @@ impl Logins {
     }
 }
 
-/// Connections that are open.
+/// Counts the open connections, in total and per client.
 pub struct Seats {
     taken: Arc<Mutex<Vec<IpAddr>>>,
     all_max: usize,
     each_max: usize,
 }
 
-/// One of them, until it is dropped.
+/// The permit for one connection, which is released on drop.
 pub struct Seat(Arc<Mutex<Vec<IpAddr>>>, IpAddr);
 
 impl Seats {
@@ -68,7 +70,7 @@ impl Seats {
         Seats { taken: Arc::default(), all_max, each_max }
     }
 
-    /// None where there are too many, or too many of this caller.
+    /// Returns `None` if the total or the per-client limit is reached.
     pub fn take(&self, from: IpAddr) -> Option<Seat> {
         let (from, mut taken) = (caller(from), lock(&self.taken));
         if taken.len() >= self.all_max

@@ -1,4 +1,4 @@
-//! What has happened on this machine: the last events of each kind, in a file that a thread of its own writes.
+//! This host's event timeline: the latest events of each kind, which a separate thread persists to a file.
 
 use std::collections::HashMap;
 use std::io;
@@ -11,17 +11,17 @@ use serde::{Deserialize, Serialize};
 use crate::api::{Event, Level};
 use crate::{lock, now_ms};
 
-/// Of each kind: sessions that come and go push no action out.
+/// The limit is per kind, so that frequent session events do not displace actions.
 const EVENTS_OF_A_KIND_MAX: usize = 100;
-/// In an answer.
+/// The maximum number of events in a reply.
 pub const EVENTS_MAX: usize = 1000;
 const TEXT_SIGNS_MAX: usize = 400;
-/// Between two writes, and for the last one.
+/// The minimum interval between writes, and the basis of the timeout for the final write.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Within this, what several nodes have seen of their cluster is one event.
+/// Identical cluster events from several nodes within this window are merged.
 const SAME_MS: u64 = 5000;
 
-/// In the order in which one follows from the other.
+/// The kinds of events, in order from cause to effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Daemon,
@@ -44,14 +44,15 @@ impl Kind {
     }
 }
 
-/// Of this second: what lookouts see at one time has no order but that of its kinds.
+/// Creates an event, with its time rounded down to the second. Events that the pollers see together can be ordered only by their
+/// kind.
 pub fn event(kind: Kind, level: Level, text: String) -> Event {
     Event { at_ms: now_ms() / 1000 * 1000, kind: kind.word().into(), level, text, ..Event::default() }
 }
 
 #[derive(Default, Serialize, Deserialize)]
 struct Kept {
-    /// The oldest first.
+    /// The events, oldest first.
     events: Vec<Event>,
 }
 
@@ -61,7 +62,7 @@ impl state::Stored for Kept {
 
 struct Inner {
     events: Vec<Event>,
-    /// Changes with the events, also from one daemon to the next.
+    /// A version that changes whenever the events change, and also across daemon restarts.
     mark: u64,
     written: u64,
     problem: Option<String>,
@@ -73,7 +74,7 @@ pub struct Timeline {
     changed: Condvar,
 }
 
-/// A file that cannot be read is put aside, and keeps nobody from the page.
+/// Reads the persisted events. An unreadable file is renamed, so that it does not make the web UI unavailable.
 fn read(path: &Path) -> Vec<Event> {
     let kept = state::read::<Kept>(path).unwrap_or_else(|e| {
         let aside = path.with_extension("unread");
@@ -115,7 +116,7 @@ impl Timeline {
         self.changed.notify_all();
     }
 
-    /// Its mark, and all events unless the mark is the `known` one.
+    /// Returns the current mark and, unless it equals `known`, all events.
     pub fn since(&self, known: Option<u64>) -> (u64, Option<Vec<Event>>) {
         let inner = lock(&self.inner);
         (inner.mark, (known != Some(inner.mark)).then(|| inner.events.clone()))
@@ -125,7 +126,7 @@ impl Timeline {
         lock(&self.inner).problem.clone()
     }
 
-    /// Waits a moment for the last write.
+    /// Stops the writer, and waits briefly for its final write.
     pub fn close(&self) {
         let mut inner = lock(&self.inner);
         inner.is_over = true;
@@ -164,7 +165,8 @@ impl Timeline {
     }
 }
 
-/// The timelines of several machines as one, the newest first. Of those who saw the same in their cluster, the first is named.
+/// Merges the timelines of several hosts, newest first. A cluster event that several hosts saw is attributed to the first of
+/// them.
 pub fn merge(machines: Vec<(String, Vec<Event>)>) -> Vec<Event> {
     let mut all: Vec<Event> = Vec::new();
     let mut told: HashMap<String, Vec<u64>> = HashMap::new();

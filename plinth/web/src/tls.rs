@@ -1,4 +1,4 @@
-//! The page's certificate: the admin's, or else one that the server signs itself, once.
+//! The web UI's certificate: either the administrator's, or a self-signed one that the server generates once.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -16,13 +16,13 @@ use crate::station::host_name;
 
 const CERTIFICATE: &str = "/etc/plinth/web.crt";
 const KEY: &str = "/etc/plinth/web.key";
-/// Key and certificate in one file: there is never half of them.
+/// The self-signed key and certificate share one file, so that one never exists without the other.
 const OWN: &str = "certificate.pem";
 
-/// What takes connections, and the certificate's fingerprint.
+/// Returns the TLS acceptor and the certificate's fingerprint.
 pub fn load(root: &Root, address: IpAddr) -> Result<(TlsAcceptor, String)> {
     let (mut certificate, mut key) = (root.join(CERTIFICATE), root.join(KEY));
-    // One of both is a mistake, and no wish for another certificate.
+    // Fall back only if both files are missing. If just one exists, that is a configuration error.
     if certificate.symlink_metadata().is_err() && key.symlink_metadata().is_err() {
         certificate = root.join(STATE).join(OWN);
         key.clone_from(&certificate);

@@ -1,4 +1,4 @@
-//! Who may see the page: a file that `plinth web` writes, and that the server reads for each request.
+//! The web UI's users. `plinth web` writes their file, and the server reads it for each request.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,20 +9,20 @@ use base::Root;
 use serde::{Deserialize, Serialize};
 use service::lock::LockError;
 
-/// The file, below the root.
+/// The path of the user file, relative to the root.
 pub const FILE: &str = "/etc/plinth/web-users";
 const LOCK: &str = "/run/plinth/web-users.lock";
-/// How long another command may have the file.
+/// How long to wait for another command's lock on the file.
 const PATIENCE: Duration = Duration::from_secs(10);
 const USERS_MAX: usize = 1000;
 const NAME_BYTES_MAX: usize = 64;
 const PASSWORD_SIGNS_MIN: usize = 8;
 pub(crate) const PASSWORD_BYTES_MAX: usize = 1024;
 
-/// Somebody who may log in.
+/// A user's record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct User {
-    /// Argon2id, as a PHC string.
+    /// The Argon2id password hash, as a PHC string.
     hash: String,
     pub view_only: bool,
 }
@@ -65,8 +65,8 @@ pub(crate) fn check_name(name: &str) -> Result<(), String> {
     Err(format!("a user's name has 1 to {NAME_BYTES_MAX} letters, digits or signs of ._-@"))
 }
 
-/// Makes a user, or gives one another password. Without `view_only` one who is there keeps the rights, and a new one has all.
-/// Says whether the user may only look.
+/// Creates a user or changes a password. If `view_only` is `None`, an existing user's rights are unchanged, and a new user gets
+/// full rights. Returns whether the user is view-only.
 pub fn set(root: &Root, name: &str, password: &str, view_only: Option<bool>) -> Result<bool, String> {
     check_name(name)?;
     if password.chars().count() < PASSWORD_SIGNS_MIN || password.len() > PASSWORD_BYTES_MAX {
@@ -89,7 +89,7 @@ pub fn set(root: &Root, name: &str, password: &str, view_only: Option<bool>) -> 
     Ok(user.view_only)
 }
 
-/// Takes a user away.
+/// Removes a user.
 pub fn remove(root: &Root, name: &str) -> Result<(), String> {
     change(root, |users| {
         let gone = users.remove(name).map(drop);
@@ -103,7 +103,7 @@ fn hash(password: &str, salt: &[u8]) -> Result<String, String> {
     hash.map(|hash| hash.to_string()).map_err(|e| e.to_string())
 }
 
-/// The user, if that is the password. It takes as long for a name that nobody has.
+/// Returns the user if the password is correct. The check takes the same time for an unknown name.
 pub(crate) fn admit(root: &Root, name: &str, password: &str) -> Result<Option<User>, String> {
     let Some(user) = read(root)?.remove(name) else {
         return hash(password, &[0; 16]).map(|_| None);
