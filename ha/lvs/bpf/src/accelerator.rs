@@ -22,12 +22,13 @@ use crate::sys::{Kind, Run};
 use crate::values::millis;
 use crate::ways::Ways;
 
-/// What the kernel takes for a connection of IPv6, at most. Those of IPv4 have their memory from the beginning.
+/// Upper bound on the kernel memory for one IPv6 connection. Memory for IPv4 connections is preallocated.
 const INET6_BYTES: u64 = 2 * 192;
-/// For so long a problem that came with a packet is shown.
+/// How long a packet-processing error stays in the status output.
 const SHOWN_MS: u64 = 60_000;
 
-/// A table in the kernel, and programs at interfaces that forward by it. It works in the network namespace of the thread that opened it.
+/// A connection table in the kernel, and the programs on network interfaces that use it to forward packets. It operates in the
+/// network namespace of the thread that opened it.
 pub struct Accelerator {
     maps: Maps,
     desk: Desk,
@@ -35,10 +36,12 @@ pub struct Accelerator {
     places: Places,
     ways: Ways,
     sweep: Sweep,
-    /// Rows whose connections are still to be ended; none: the next `end` is the first of a run. Each walk takes as long as the table is
-    /// large, and a machine that fails may be a server of all services. So the others of a run share one, before the table is read again.
+    /// Server rows whose connections have yet to be ended. `None` means that the next `end` is the first of a series.
+    ///
+    /// A table walk takes time proportional to the table's size, and a failed host may be a real server of every service. All
+    /// later calls in a series therefore share one walk, which runs before the table is next read.
     endings: Option<BTreeMap<usize, Ending>>,
-    /// The last problem that came with a packet, and when.
+    /// The most recent packet-processing error, and its time.
     problem: Option<(String, u64)>,
     is_closed: bool,
 }
@@ -52,7 +55,7 @@ fn fault(e: io::Error) -> Fault {
     })
 }
 
-/// The table of an earlier daemon, if it fits.
+/// Returns the table left by an earlier daemon, if it is compatible.
 fn take_over(hooks: &Hooks, room: u32) -> io::Result<Option<(Maps, Services)>> {
     let Some(program) = places::left(hooks)?.into_iter().next() else { return Ok(None) };
     match Maps::of_program(&program, room).and_then(|maps| Ok((Services::find(&maps)?, maps))) {
@@ -70,7 +73,7 @@ fn take_over(hooks: &Hooks, room: u32) -> io::Result<Option<(Maps, Services)>> {
     }
 }
 
-/// [`crate::layout::Board::steps`]
+/// Computes the state transition table for [`crate::layout::Board::steps`].
 fn steps() -> [u64; 96] {
     std::array::from_fn(|event| {
         let direction = if event < 64 { Direction::Inbound } else { Direction::Outbound };
@@ -79,7 +82,7 @@ fn steps() -> [u64; 96] {
     })
 }
 
-/// Lets the program's clock be the daemon's, which goes on while the machine sleeps.
+/// Aligns the program's clock with the daemon's, which keeps running while the host is suspended.
 fn set_clock(maps: &Maps) {
     let [boot, awake] = [ClockId::Boottime, ClockId::Monotonic].map(clock_gettime);
     let slept_ms =
@@ -95,8 +98,10 @@ fn set_timeouts(maps: &Maps, timeouts: Timeouts) {
 }
 
 impl Accelerator {
-    /// Takes over the table that an earlier daemon has left in the kernel, or makes an empty one. Its programs are attached by the first
-    /// [`Plane::tend`], so that no packet meets a table that is half loaded; until then those of the earlier daemon go on.
+    /// Takes over the table that an earlier daemon left in the kernel, or creates an empty one.
+    ///
+    /// The first [`Plane::tend`] attaches the programs, so that no packet sees a partially loaded table. Until then, the earlier
+    /// daemon's programs keep running.
     pub fn open(settings: &Settings) -> io::Result<Accelerator> {
         let (hooks, room) = (Hooks::open()?, settings.room.min(CONNECTIONS_MAX));
         let (maps, services) = if let Some(found) = take_over(&hooks, room)? {
@@ -133,8 +138,11 @@ impl Accelerator {
         Ok(new)
     }
 
-    /// Lets the program of `hook` work `repeat` times at the time `now` on a frame that seems to come by `lo`, whose address is all
-    /// zeros. Each run gets the frame as the last one left it. The table follows, the frame goes nowhere; `out` gets what became of it.
+    /// Test-runs the program for `hook` on `frame`, `repeat` times, at time `now`. The frame appears to arrive on `lo`, whose MAC
+    /// address is all zeros.
+    ///
+    /// Each run receives the frame as the previous run left it. The table is updated, but the frame is not sent. `out` receives
+    /// the resulting frame.
     pub fn rehearse(
         &mut self,
         hook: Kind,
@@ -169,7 +177,7 @@ impl Accelerator {
         Connections { maps: &self.maps, desk: &self.desk, now_ms: millis(now) }
     }
 
-    /// Ends what waits for that.
+    /// Ends the connections of the servers queued in `endings`.
     fn settle(&mut self) -> io::Result<()> {
         if let Some(rows) = &self.endings {
             self.at(reactor::clock::now()).end(&self.services, rows)?;
@@ -182,7 +190,7 @@ impl Accelerator {
         slots.into_iter().for_each(|slot| self.ways.leave(slot, self.services.servers[slot].1.ip()));
     }
 
-    /// What was asked for a packet; none after a failure, which is then shown.
+    /// Unwraps the result of a per-packet request. On failure, records the error for the status output and returns `None`.
     fn noted<T>(&mut self, answer: io::Result<T>, now: Mono) -> Option<T> {
         answer
             .map_err(|e| self.problem = Some((format!("a packet was lost: {}", fault(e)), millis(now))))
@@ -207,7 +215,7 @@ impl Plane for Accelerator {
             self.settle().map_err(fault)?;
         }
         let follow = |slot| {
-            // The row of a removed server without connections may be another one's now.
+            // The row may have been reused from a removed server that had no connections.
             if let Some(rows) = &mut self.endings {
                 rows.remove(&slot);
             }
@@ -310,7 +318,7 @@ impl Plane for Accelerator {
         }
         let settled = self.settle();
         let at = Connections { maps: &self.maps, desk: &self.desk, now_ms: millis(now) };
-        // None of them waits for another one to work again.
+        // Run every step, even if an earlier step fails.
         let done = [
             settled,
             at.sweep(&self.services, &mut self.sweep),

@@ -1,6 +1,6 @@
-//! Writes BPF instructions (RFC 9669) from code that has blocks, conditions and named places.
+//! An assembler for BPF instructions (RFC 9669), with blocks, conditions and named memory operands.
 //!
-//! A forwarder that gives each frame another destination:
+//! This example rewrites each frame's destination and forwards it:
 //!
 //! ```text
 //! let mut a = Asm::new();
@@ -11,7 +11,8 @@
 //! Program::load(Kind::Xdp, "forward", &a.finish()?)
 //! ```
 //!
-//! R0 is the assembler's: whatever needs a register on the way (from memory to memory, a comparison with memory) takes that.
+//! R0 is the assembler's scratch register. Any operation that needs a temporary (a memory-to-memory move, a comparison with
+//! memory) clobbers it.
 
 use std::io;
 use std::marker::PhantomData;
@@ -31,15 +32,15 @@ pub struct Insn {
 /// A program for [`crate::sys::Program::load`].
 #[derive(Debug)]
 pub struct Code {
-    /// Its instructions.
+    /// The program's instructions.
     pub insns: Vec<Insn>,
-    /// BTF that declares its functions.
+    /// BTF that declares the program's functions.
     pub(crate) types: Vec<u8>,
-    /// Where each begins, and the number of its declaration.
+    /// The first instruction and the BTF type ID of each function.
     pub(crate) functions: Vec<[u32; 2]>,
 }
 
-/// A register. Calls take R1 to R5 and spoil them, answer in R0, and keep R6 to R9.
+/// A register. Calls take arguments in R1 to R5 and clobber them, return their result in R0, and preserve R6 to R9.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reg(u8);
 
@@ -48,7 +49,7 @@ macro_rules! registers {
 }
 registers!(R0 0 R1 1 R2 2 R3 3 R4 4 R5 5 R6 6 R7 7 R8 8 R9 9 STACK 10);
 
-/// A `T` in memory, so far from where a register points.
+/// A `T` in memory, at an offset from the address in a register.
 #[derive(Debug)]
 pub struct At<T> {
     base: Reg,
@@ -65,26 +66,26 @@ impl<T> Clone for At<T> {
 impl<T> Copy for At<T> {}
 
 impl<T> At<T> {
-    /// How far.
+    /// The offset in bytes.
     pub const fn offset(self) -> usize {
         self.offset as usize
     }
 
-    /// A `U` so many bytes further.
+    /// The `U` that starts `offset` bytes into this value.
     pub const fn part<U>(self, offset: usize) -> At<U> {
         At { base: self.base, offset: self.offset + offset as i16, of: PhantomData }
     }
 }
 
 impl<T, const N: usize> At<[T; N]> {
-    /// One of them.
+    /// Element `n` of the array.
     pub const fn nth(self, n: usize) -> At<T> {
         assert!(n < N);
         self.part(n * size_of::<T>())
     }
 }
 
-/// Declares a struct that daemon and program share, and for each field a method of its [`At`].
+/// Declares a struct shared by the daemon and the program, and an accessor on its [`At`] for each field.
 macro_rules! record {
     ($($(#[$about:meta])* struct $name:ident { $($(#[$doc:meta])* $field:ident: $type:ty,)* })*) => {$(
         $(#[$about])*
@@ -103,51 +104,51 @@ macro_rules! record {
 pub(crate) use record;
 
 impl Reg {
-    /// The `T` that it points to.
+    /// The `T` that the register points to.
     pub const fn to<T>(self) -> At<T> {
         self.at(0)
     }
 
-    /// The `T` so far from there.
+    /// The `T` at `offset` bytes from the address in the register.
     pub const fn at<T>(self, offset: i16) -> At<T> {
         At { base: self, offset, of: PhantomData }
     }
 
-    /// [`Self::at`]
+    /// [`Self::at`] for a `u8`.
     pub const fn u8(self, offset: i16) -> At<u8> {
         self.at(offset)
     }
 
-    /// [`Self::at`]
+    /// [`Self::at`] for a `u16`.
     pub const fn u16(self, offset: i16) -> At<u16> {
         self.at(offset)
     }
 
-    /// [`Self::at`]
+    /// [`Self::at`] for a `u32`.
     pub const fn u32(self, offset: i16) -> At<u32> {
         self.at(offset)
     }
 
-    /// [`Self::at`]
+    /// [`Self::at`] for a `u64`.
     pub const fn u64(self, offset: i16) -> At<u64> {
         self.at(offset)
     }
 }
 
-/// What an instruction reads or writes.
+/// An operand that an instruction reads or writes.
 #[derive(Clone, Copy, Debug)]
 pub enum Value {
-    /// All 64 bits of it.
+    /// All 64 bits of a register.
     Reg(Reg),
-    /// Its sign is extended.
+    /// A sign-extended immediate.
     Number(i32),
-    /// So many bytes, without a sign.
+    /// An unsigned value in memory: base register, offset and size in bytes.
     Memory(Reg, i16, usize),
 }
 
-/// A [`Value`], and the comparisons of it: all without signs.
+/// A type that converts to a [`Value`]. All comparisons are unsigned.
 pub trait Operand: Sized {
-    /// Itself.
+    /// Converts the operand.
     fn value(self) -> Value;
     /// `==`
     fn is(self, other: impl Operand) -> Test {
@@ -173,11 +174,11 @@ pub trait Operand: Sized {
     fn le(self, other: impl Operand) -> Test {
         Test(0xb0, self.value(), other.value())
     }
-    /// One of these bits is set.
+    /// True if any of `bits` is set.
     fn has(self, bits: impl Operand) -> Test {
         Test(ANY, self.value(), bits.value())
     }
-    /// None of them is.
+    /// True if none of `bits` is set.
     fn lacks(self, bits: impl Operand) -> Test {
         Test(NONE, self.value(), bits.value())
     }
@@ -214,7 +215,7 @@ macro_rules! numbers {
 numbers!(u8 u16 u32 u64 i32 usize);
 
 const ANY: u8 = 0x40;
-/// No instruction: a jump over a jump.
+/// Not a real opcode: it is emitted as a jump over a jump.
 const NONE: u8 = 0xff;
 
 /// A condition.
@@ -230,11 +231,11 @@ impl Test {
     }
 }
 
-/// A place in the code.
+/// A position in the code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Label(usize);
 
-/// The kernel's functions that any licence may call.
+/// Kernel helper functions that a program under any licence may call.
 #[derive(Clone, Copy, Debug)]
 #[allow(missing_docs, reason = "bpf-helpers(7) has them")]
 pub enum Helper {
@@ -257,17 +258,17 @@ pub enum Helper {
     CoarseNow = 160,
 }
 
-/// A program that is being written.
+/// A program under construction.
 #[derive(Debug, Default)]
 pub struct Asm {
     code: Vec<Insn>,
     labels: Vec<Option<usize>>,
     is_used: Vec<bool>,
-    /// Instructions that lead to labels.
+    /// Instructions that refer to labels.
     uses: Vec<(usize, Label)>,
-    /// Their names, where they begin, and the bytes that their arguments point to.
+    /// For each function: its name, its first instruction, and the sizes of the objects that its arguments point to.
     functions: Vec<(&'static str, usize, Vec<usize>)>,
-    /// Nothing leads to the next instruction: the verifier refuses such code, so it is left out.
+    /// The next instruction is unreachable. The verifier rejects unreachable code, so it is omitted.
     is_dead: bool,
     fault: Option<&'static str>,
 }
@@ -304,7 +305,7 @@ macro_rules! arithmetic {
 
 #[allow(clippy::should_implement_trait)]
 impl Asm {
-    /// An empty one.
+    /// Creates an empty program.
     pub fn new() -> Asm {
         Asm::default()
     }
@@ -322,7 +323,7 @@ impl Asm {
         self
     }
 
-    /// `value` as a register or a number; it goes through R0, which `other` must then not need.
+    /// Returns `value` as a register or an immediate. A memory operand is loaded into R0, in which case `other` must not use R0.
     fn direct(&mut self, value: Value, other: Value) -> Value {
         let Value::Memory(..) = value else { return value };
         if matches!(other, Value::Reg(R0) | Value::Memory(R0, ..)) {
@@ -386,7 +387,7 @@ impl Asm {
         set32 ALU32 0xb0 "`to = with`, in 32 bits",
     }
 
-    /// Turns the last `bits` from the machine's order to the network's, or back.
+    /// Converts the low `bits` bits between host and network byte order.
     pub fn swap(&mut self, register: Reg, bits: i32) -> &mut Asm {
         self.emit(ALU32 | 0xd0 | FROM_REGISTER, register, R0, 0, bits)
     }
@@ -396,12 +397,12 @@ impl Asm {
         self.emit(WIDE, to, R0, 0, number as i32).emit(0, R0, R0, 0, (number >> 32) as i32)
     }
 
-    /// `to = map`, for a helper.
+    /// `to = map`, as an argument for a helper.
     pub fn map(&mut self, to: Reg, map: &Map) -> &mut Asm {
         self.emit(WIDE, to, R1, 0, map.fd()).emit(0, R0, R0, 0, 0)
     }
 
-    /// Lets `to` point so far into the value of an array that has only one.
+    /// Points `to` at `offset` in the value of a single-element array.
     pub fn inside(&mut self, to: Reg, map: &Map, offset: usize) -> &mut Asm {
         self.emit(WIDE, to, R2, 0, map.fd()).emit(0, R0, R0, 0, offset as i32)
     }
@@ -414,7 +415,7 @@ impl Asm {
         if place.offset == 0 { self } else { self.add(to, i32::from(place.offset)) }
     }
 
-    /// The largest aligned pieces of the first `bytes` of a `T`.
+    /// Splits the first `bytes` bytes of a `T` into the largest possible aligned pieces.
     fn pieces<T>(place: At<T>, bytes: usize) -> impl Iterator<Item = Value> {
         let each = align_of::<T>().min(8);
         (0..bytes as i16).step_by(each).map(move |at| Value::Memory(place.base, place.offset + at, each))
@@ -425,18 +426,18 @@ impl Asm {
         self.copy_first(to, from, size_of::<T>())
     }
 
-    /// The same for their first `bytes`.
+    /// Copies the first `bytes` bytes of `from` to `to`.
     pub fn copy_first<T>(&mut self, to: At<T>, from: At<T>, bytes: usize) -> &mut Asm {
         Asm::pieces(to, bytes).zip(Asm::pieces(from, bytes)).fold(self, |a, (to, from)| a.set(to, from))
     }
 
-    /// Goes to `label` unless their first `bytes` are equal. Spoils R5.
+    /// Jumps to `label` unless the first `bytes` bytes of `one` and `other` are equal. Clobbers R5.
     pub fn go_unless_equal<T>(&mut self, one: At<T>, other: At<T>, bytes: usize, label: Label) -> &mut Asm {
         let pairs = Asm::pieces(one, bytes).zip(Asm::pieces(other, bytes));
         pairs.fold(self, |a, (one, other)| a.set(R5, one).go_if(R5.not(other), label))
     }
 
-    /// Fills it with zeros.
+    /// Fills `place` with zeros.
     pub fn clear<T>(&mut self, place: At<T>) -> &mut Asm {
         Asm::pieces(place, size_of::<T>()).fold(self, |a, piece| a.set(piece, 0))
     }
@@ -445,7 +446,7 @@ impl Asm {
         self.emit(ATOMIC | size(size_of::<T>()), place.base, with, place.offset, operation)
     }
 
-    /// `place += with`, at once for all processors.
+    /// Atomic `place += with`.
     pub fn atomic_add<T>(&mut self, place: At<T>, with: impl Operand) -> &mut Asm {
         match with.value() {
             Value::Reg(with) => self.atomic(0, place, with),
@@ -454,17 +455,17 @@ impl Asm {
         }
     }
 
-    /// The same, and `with` gets what was there.
+    /// Atomic `place += with`. `with` receives the old value.
     pub fn fetch_add<T>(&mut self, place: At<T>, with: Reg) -> &mut Asm {
         self.atomic(0x01, place, with)
     }
 
-    /// `place = new` if it is R0, which gets what was there.
+    /// Atomically sets `place = new` if `place` equals R0. R0 receives the old value.
     pub fn compare_exchange<T>(&mut self, place: At<T>, new: Reg) -> &mut Asm {
         self.atomic(0xf1, place, new)
     }
 
-    /// Calls the kernel.
+    /// Calls a kernel helper.
     pub fn call(&mut self, helper: Helper) -> &mut Asm {
         self.emit(CALL, R0, R0, 0, helper as i32)
     }
@@ -492,22 +493,25 @@ impl Asm {
         self
     }
 
-    /// One that is placed later.
+    /// Creates a label, to be placed later.
     pub fn label(&mut self) -> Label {
         self.labels.push(None);
         self.is_used.push(false);
         Label(self.labels.len() - 1)
     }
 
-    /// It is here.
+    /// Binds `label` to the current position.
     pub fn place(&mut self, label: Label) -> &mut Asm {
         self.is_dead &= !self.is_used[label.0];
         self.labels[label.0] = (!self.is_dead).then_some(self.code.len());
         self
     }
 
-    /// A function with registers and a stack of its own. It finds its one or two arguments, which point to so many `bytes`, in R6
-    /// and R7. The verifier looks at it once, for all its callers. It stands behind them, and is left out if there are none.
+    /// Defines a function with its own registers and stack. Its one or two arguments arrive in R6 and R7, and point to objects of
+    /// the sizes in `bytes`.
+    ///
+    /// The verifier checks the function once for all callers. The function must follow its callers, and is omitted if it has
+    /// none.
     pub fn function(
         &mut self,
         name: &'static str,
@@ -527,13 +531,13 @@ impl Asm {
         body(self)
     }
 
-    /// Goes on there.
+    /// Jumps to `label`.
     pub fn go(&mut self, label: Label) -> &mut Asm {
         self.refer(label).emit(JUMP, R0, R0, 0, 0).is_dead = true;
         self
     }
 
-    /// Goes on there if `test` holds.
+    /// Jumps to `label` if `test` is true.
     pub fn go_if(&mut self, test: Test, label: Label) -> &mut Asm {
         let Test(code, left, right) = test;
         if code == NONE {
@@ -549,7 +553,7 @@ impl Asm {
         }
     }
 
-    /// Code that may go to its own end.
+    /// Emits a block. The body receives a label for the end of the block.
     pub fn block(&mut self, body: impl FnOnce(&mut Asm, Label) -> &mut Asm) -> &mut Asm {
         let end = self.label();
         body(self, end).place(end)
@@ -581,12 +585,12 @@ impl Asm {
         self.place(again).block(|a, end| body(a, again, end).go(again))
     }
 
-    /// What `part` writes, in a chain of calls.
+    /// Emits `part` within a chain of method calls.
     pub fn with(&mut self, part: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
         part(self)
     }
 
-    /// What `part` writes for each of `items`.
+    /// Emits `part` for each of `items`.
     pub fn each<T>(
         &mut self,
         items: impl IntoIterator<Item = T>,
@@ -598,7 +602,7 @@ impl Asm {
         self
     }
 
-    /// `for counter in 0..count`; the body gets the label of `break`, and leaves `counter` alone.
+    /// `for counter in 0..count`. The body receives the `break` label and must not change `counter`.
     pub fn times(
         &mut self,
         counter: Reg,
@@ -608,12 +612,12 @@ impl Asm {
         self.set(counter, 0).repeat(|a, _, end| body(a, end).add(counter, 1).go_if(counter.ge(count), end))
     }
 
-    /// The same in one variant of a program only.
+    /// Emits `part` only if `is_wanted`, to build variants of a program.
     pub fn only(&mut self, is_wanted: bool, part: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
         if is_wanted { part(self) } else { self }
     }
 
-    /// The instructions.
+    /// Resolves the labels and returns the finished code.
     pub fn finish(mut self) -> io::Result<Code> {
         let wrong = |why: &str| io::Error::other(format!("a program cannot be assembled: {why}"));
         if let Some(why) = self.fault {
@@ -632,7 +636,8 @@ impl Asm {
     }
 }
 
-/// `int main()`, and `int name(struct {..} *it, ..)` for each function, in the format of the kernel's Documentation/bpf/btf.rst.
+/// Declares `int main()`, and `int name(struct {..} *it, ..)` for each function, in the format of the kernel's
+/// Documentation/bpf/btf.rst.
 fn declare(functions: &[(&str, usize, Vec<usize>)]) -> (Vec<u8>, Vec<[u32; 2]>) {
     let [int, pointer, record, function, prototype] = [1, 2, 4, 12, 13].map(|kind: u32| kind << 24);
     let (mut names, it) = (b"\0int\0it\0".to_vec(), 5);

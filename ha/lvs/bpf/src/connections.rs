@@ -1,4 +1,4 @@
-//! The daemon's work on connections. It reads them from the maps, and changes them only by the control program.
+//! The daemon's operations on connections. It reads them from the maps, and changes them only through the control program.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,21 +18,21 @@ use crate::program;
 use crate::services::{Services, is_idle, is_removed};
 use crate::sys::{Kind, Map, Memory, Program, Shape};
 
-/// Records of a map that are read at once.
+/// Number of map records that are read in one batch.
 const PIECE: u32 = 4096;
-/// Pieces of one sweep; and where the table is nearly full, or much is due.
+/// Batches per sweep: normally, and when the table is nearly full or many entries are due.
 const PIECES: usize = 8;
 const PIECES_MAX: usize = 32;
-/// Between the beginnings of two rounds, for each million of room: empty buckets take their time, too.
+/// Interval between the starts of two rounds, per million entries of capacity, because scanning empty buckets also takes time.
 const ROUND_MS: u64 = 1000;
-/// So many times as long where no entry is known to expire sooner, and no timeout is short.
+/// The interval grows by up to this factor if no entry is known to expire sooner and no timeout is short.
 const ROUNDS_MAX: u64 = 5;
 const MINUTE_MS: u64 = 60_000;
-/// How often a change is tried that packets spoil.
+/// Maximum number of attempts for a change that races with packets.
 const RACES_MAX: usize = 8;
 const WORK_WORDS: usize = size_of::<Work>() / 8;
 
-/// The control program and its requests.
+/// The control program and its request buffer.
 pub(crate) struct Desk {
     program: Program,
     memory: Memory,
@@ -54,7 +54,7 @@ impl Desk {
         Ok(Desk { program, memory: map.share(0, value_bytes, true)? })
     }
 
-    /// Has all of them done, and fills in the answers.
+    /// Runs all requests and fills in their results.
     fn ask_all(&self, works: &mut [Work]) -> io::Result<()> {
         let (next, count, places) =
             (&self.memory.words()[0], &self.memory.words()[1], &self.memory.words()[2..]);
@@ -79,22 +79,22 @@ impl Desk {
     }
 }
 
-/// Where the rounds through the maps stand.
+/// Progress of the sweep rounds through the maps.
 #[derive(Default)]
 pub(crate) struct Sweep {
     at: Option<u64>,
     next_ms: u64,
-    /// The next round does not begin before it.
+    /// The next round does not begin before this time.
     earliest_ms: u64,
-    /// Records that this round has seen while they were being removed, and the last one.
+    /// Records found in the middle of removal, in this round and in the previous round.
     dying: [Vec<Key>; 2],
     set_at: Option<u32>,
     next_sets_ms: u64,
-    /// Sets that this round has left, and the last one.
+    /// Number of sets retained in this round and in the previous round.
     sets: [u32; 2],
 }
 
-/// The connections at one time.
+/// Access to the connections at a given time.
 #[derive(Clone, Copy)]
 pub(crate) struct Connections<'a> {
     pub maps: &'a Maps,
@@ -106,7 +106,7 @@ fn work(request: u8, flow: Flow) -> Work {
     Work { request, flow, ..Work::new_zeroed() }
 }
 
-/// Whether the program would have made such a one.
+/// Whether the program itself could have created this connection.
 fn is_sound(told: &Connection) -> bool {
     let family = Family::of(told.tuple.source.ip());
     let is_udp = told.tuple.protocol == Protocol::Udp && !told.is_template;
@@ -127,7 +127,7 @@ impl Connections<'_> {
         works.chunks_mut(DESK).try_for_each(|works| self.maps.reclaim(|| self.desk.ask_all(works)))
     }
 
-    /// Whatever stands under `key`.
+    /// Returns the record stored under `key`, of whatever kind.
     fn record(self, key: Key) -> io::Result<Option<Flow>> {
         let mut entry = Entry::new_zeroed();
         let value = &mut entry.as_mut_bytes()[..entry_bytes(key.family())];
@@ -139,7 +139,7 @@ impl Connections<'_> {
         Ok(found.flatten().filter(Flow::is_entry))
     }
 
-    /// None where it has lapsed.
+    /// Returns the remaining lifetime, or `None` if the entry has expired.
     fn left_ms(self, flow: &Flow) -> io::Result<Option<u64>> {
         match flow.entry.expires_ms().saturating_sub(self.now_ms) {
             0 if flow.key.is_template() => {
@@ -150,7 +150,8 @@ impl Connections<'_> {
         }
     }
 
-    /// Adds a piece of all entries, also dying ones, to `found`, and says where the next one is: the family, above 32 bits of the bucket.
+    /// Appends one batch of entries to `found`, including those being removed. Returns the next batch's cursor: the address
+    /// family in the high 32 bits, the bucket in the low 32 bits.
     fn piece(self, services: &Services, from: u64, found: &mut Vec<Flow>) -> io::Result<Option<u64>> {
         let family = (from >> 32) as usize;
         let Some(map) = self.maps.flows.get(family) else { return Ok(None) };
@@ -173,7 +174,7 @@ impl Connections<'_> {
         let mut flows = Vec::new();
         let next = self.piece(services, from, &mut flows)?;
         for flow in flows.iter().filter(|flow| flow.is_entry() && !flow.entry.has(word::ONCE)) {
-            // No time at all would mean that it was ended.
+            // A remaining time of 0 would mean that the connection was ended.
             found.extend(services.connection(flow, self.left_ms(flow)?.unwrap_or(1)));
         }
         Ok(next)
@@ -218,7 +219,7 @@ impl Connections<'_> {
         Ok(alive.and_then(|flow| services.found(&flow, reply.is_some())))
     }
 
-    /// Whether a client's next packet keeps this connection; if it is not active, that is a SYN.
+    /// Whether the client's next packet would reuse this connection. If the connection is not active, that packet is a SYN.
     fn goes_on(self, entry: &Entry) -> bool {
         let (state, slot) = (entry.state(), entry.slot());
         match state {
@@ -259,7 +260,7 @@ impl Connections<'_> {
             .map_or(Choice::Nobody, |(_, server)| Choice::Scheduled(*server)))
     }
 
-    /// Ends those of all servers in `rows` by one walk through the table.
+    /// Ends the connections of all servers in `rows` in a single table walk.
     pub fn end(self, services: &Services, rows: &BTreeMap<usize, Ending>) -> io::Result<()> {
         let is_done = |slot: usize| {
             let only_templates = rows[&slot] == Ending::Unbound
@@ -293,7 +294,7 @@ impl Connections<'_> {
         Ok(())
     }
 
-    /// Whether what is here counts for more than what is `told`.
+    /// Whether the local entry takes precedence over the received entry, `told`.
     fn stays(self, services: &Services, here: &Flow, told: &Connection) -> io::Result<bool> {
         let [tcp, tcp_fin, udp] = [State::Established, State::FinWait, State::Udp]
             .map(|state| (self.maps.board.load(0, BOARD.timeouts().nth(state as usize)) / 1000) as u32);
@@ -301,7 +302,7 @@ impl Connections<'_> {
         Ok(here.is_some_and(|here| lvs_table::stays(&here, told, &Timeouts { tcp, tcp_fin, udp })))
     }
 
-    /// One try to take what another director tells.
+    /// Makes one attempt to adopt a connection received from another director.
     fn take(self, services: &mut Services, key: Key, told: &Connection) -> io::Result<u8> {
         let whose = (told.service, told.server);
         if let Some(here) = self.record(key)?.filter(Flow::is_entry) {
@@ -338,7 +339,7 @@ impl Connections<'_> {
             .verdict)
     }
 
-    /// Says how many found no room. What packets change all the while is in use here, and stays.
+    /// Returns the number of connections that did not fit. An entry that packets keep changing is in use locally, and is kept.
     pub fn adopt(self, services: &mut Services, connections: &[Connection]) -> io::Result<usize> {
         let mut without_room = 0;
         for told in connections.iter().filter(|told| is_sound(told)) {
@@ -363,7 +364,7 @@ impl Connections<'_> {
             let left_ms =
                 if is_ended { 0 } else { flow.entry.expires_ms().saturating_sub(self.now_ms).max(1) };
             let Some(connection) = services.connection(&flow, left_ms) else { continue };
-            // Of one life of a connection only the last news counts.
+            // Only the last update in each lifetime of a connection is reported.
             let name = (connection.tuple, connection.is_template, connection.server);
             let place = *places.entry(name).or_insert(connections.len());
             match connections.get_mut(place) {
@@ -403,7 +404,8 @@ impl Connections<'_> {
             let mut flows = Vec::new();
             sweep.at = self.piece(services, from, &mut flows)?;
             for flow in flows.extract_if(.., |flow| !flow.is_entry()) {
-                // The kernel refuses a program a bucket that is being read, and the tuple would be nobody's for ever.
+                // The kernel denies a program access to a bucket that is being read, so a removal can fail and would block the
+                // tuple forever.
                 if sweep.dying[1].contains(&flow.key) {
                     self.maps
                         .reclaim(|| self.maps.flows[flow.key.family() as usize].delete(flow.key.bytes()))?;
@@ -422,7 +424,7 @@ impl Connections<'_> {
         self.sweep_sets(services, sweep)
     }
 
-    /// lblc and lblcr forget a destination after a day, and after six minutes where there are many.
+    /// lblc and lblcr forget a destination after a day, or after six minutes if there are many destinations.
     fn sweep_sets(self, services: &Services, sweep: &mut Sweep) -> io::Result<()> {
         if sweep.set_at.is_none() && self.now_ms >= sweep.next_sets_ms {
             (sweep.set_at, sweep.next_sets_ms, sweep.sets) =

@@ -1,4 +1,4 @@
-//! Puts programs on interfaces by rtnetlink(7), where they stay when the process ends.
+//! Attaches programs to interfaces through rtnetlink(7), so that they stay attached when the process exits.
 
 use std::io;
 
@@ -6,7 +6,7 @@ use netlink::{Attributes, Family, Fields, Message, Protocol, Socket, flag};
 
 use crate::sys::Program;
 
-/// struct ifinfomsg, struct tcmsg
+/// Sizes of `struct ifinfomsg` and `struct tcmsg`.
 const LINK_BYTES: usize = 16;
 const TC_BYTES: usize = 20;
 const IFLA_MASTER: u16 = 10;
@@ -34,22 +34,23 @@ const DIRECT_ACTION: u32 = 1;
 const CLSACT: u32 = 0xffff_fff1;
 const CLSACT_HANDLE: u32 = 0xffff_0000;
 const INGRESS: u32 = 0xffff_fff2;
-/// Of our filter: behind those that tc(8) numbers itself, so that an admin's come first.
+/// The priority of our filter. It follows the priorities that tc(8) assigns automatically, so that an administrator's filters run
+/// first.
 const PRIORITY: u32 = 0xc1b5;
 const HANDLE: u32 = 1;
 
-/// What an interface is, as far as programs care.
+/// The properties of an interface that matter for attaching programs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Device {
-    /// The kernel's number for it.
+    /// The interface index.
     pub index: u32,
-    /// `veth`, `bridge`; none for a card.
+    /// The link kind, such as `veth` or `bridge`. `None` for a physical NIC.
     pub kind: Option<String>,
-    /// `pci`, `virtio`
+    /// The bus, such as `pci` or `virtio`.
     pub bus: Option<String>,
-    /// It is a port of a bridge, or the like.
+    /// Whether the interface is a port of a bridge or a similar master device.
     pub has_master: bool,
-    /// The id of its XDP program.
+    /// The ID of the attached XDP program.
     pub xdp: Option<u32>,
 }
 
@@ -77,17 +78,18 @@ fn filter(link: u32, attributes: &Attributes) -> Vec<u8> {
     tc(link, HANDLE, INGRESS, PRIORITY << 16 | u32::from((libc::ETH_P_ALL as u16).to_be()), attributes)
 }
 
-/// The way to the hooks, in the network namespace of the thread that opened it.
+/// Netlink access to the XDP and tc hooks, in the network namespace of the thread that opened it.
 #[derive(Debug)]
 pub struct Hooks(Socket, Option<Family>);
 
 impl Hooks {
-    /// Opens it.
+    /// Opens the netlink sockets.
     pub fn open() -> io::Result<Hooks> {
         Ok(Hooks(Socket::open(Protocol::Route)?, Family::open("netdev", 1).ok()))
     }
 
-    /// The interfaces that send what XDP redirects to them; none before Linux 6.3, which does not tell.
+    /// Lists the interfaces that can transmit frames redirected by XDP. Returns `None` before Linux 6.3, which does not report
+    /// this.
     pub fn xdp_senders(&self) -> io::Result<Option<Vec<u32>>> {
         let Some(netdev) = &self.1 else { return Ok(None) };
         let all = netdev.dump(NETDEV_CMD_DEV_GET, &Attributes::new())?;
@@ -102,12 +104,12 @@ impl Hooks {
         ))
     }
 
-    /// All interfaces.
+    /// Lists all interfaces.
     pub fn devices(&self) -> io::Result<Vec<Device>> {
         Ok(self.0.dump(libc::RTM_GETLINK, &[0; LINK_BYTES])?.iter().filter_map(Device::of).collect())
     }
 
-    /// Puts `new` into the driver in the place of `old`, at once; an error if something else is there.
+    /// Atomically replaces `old` with `new` in the driver. Fails if a different program is attached.
     pub fn set_xdp(&self, link: u32, old: Option<&Program>, new: Option<&Program>) -> io::Result<()> {
         let fd = |program: Option<&Program>| program.map_or(-1, Program::fd) as u32;
         let xdp = Attributes::new().u32(IFLA_XDP_FD, fd(new)).u32(IFLA_XDP_EXPECTED_FD, fd(old));
@@ -117,7 +119,7 @@ impl Hooks {
         self.0.ask(libc::RTM_SETLINK, 0, &body).map(drop)
     }
 
-    /// The id of the program in our place at tc.
+    /// Returns the ID of the program in our tc filter.
     pub fn tc(&self, link: u32) -> io::Result<Option<u32>> {
         let filters = self.0.dump(libc::RTM_GETTFILTER, &filter(link, &Attributes::new()))?;
         let ours = filters.iter().filter(|found| found.body.get(8..12) == Some(&HANDLE.to_ne_bytes()));
@@ -127,7 +129,7 @@ impl Hooks {
             .find_map(|fields| fields.nested(TCA_OPTIONS)?.u32(TCA_BPF_ID)))
     }
 
-    /// Puts `program` there, at once in the place of what is there.
+    /// Attaches `program` as our tc filter, atomically replacing any program that is there.
     pub fn set_tc(&self, link: u32, program: &Program) -> io::Result<()> {
         let clsact = tc(link, CLSACT_HANDLE, CLSACT, 0, &Attributes::new().text(TCA_KIND, "clsact"));
         match self.0.ask(libc::RTM_NEWQDISC, flag::CREATE | flag::EXCL, &clsact) {
@@ -141,7 +143,7 @@ impl Hooks {
         self.0.ask(libc::RTM_NEWTFILTER, flag::CREATE | flag::REPLACE, &filter(link, &all)).map(drop)
     }
 
-    /// Takes it away. The queueing discipline stays: others may use it by now.
+    /// Removes our tc filter. The qdisc stays, because others may be using it by now.
     pub fn clear_tc(&self, link: u32) -> io::Result<()> {
         let body = filter(link, &Attributes::new().text(TCA_KIND, "bpf"));
         self.0.ask(libc::RTM_DELTFILTER, 0, &body).map(drop)

@@ -1,54 +1,56 @@
-//! What stands in the maps. Addresses and ports are as in a packet; an address of IPv4 is the first of four words.
+//! The layout of the maps. Addresses and ports are in network byte order. An IPv4 address occupies the first of four words.
 //!
-//! The daemon changes what programs read one `u64` at a time, or makes it anew and then changes the `u64` that names it.
+//! The daemon changes data that programs read one `u64` at a time. Alternatively, it builds a new copy and then changes the `u64`
+//! that refers to it.
 
 use lvs_model::SERVERS_MAX;
 
 use crate::asm::record;
 
-/// Of all in this file. Maps with another one are not taken over.
+/// The version of all layouts in this file. Maps with a different version are not taken over.
 pub(crate) const VERSION: u64 = 2;
 
-/// Rows for servers, and for removed ones that still have connections.
+/// Number of rows for servers, including removed servers that still have connections.
 pub(crate) const SLOTS: usize = 3 << 14;
-/// Rows for interfaces: each has the one that the last bits of its index say.
+/// Number of rows for interfaces. The low bits of an interface's index select its row.
 pub(crate) const LINKS: usize = 4096;
-/// Requests that one run of the control program takes.
+/// Maximum number of requests per invocation of the control program.
 pub(crate) const DESK: usize = 1024;
-/// Buckets of an order, at most.
+/// Maximum number of buckets in a plan's `order`.
 pub(crate) const ORDER: usize = 4096;
 /// No server.
 pub(crate) const NOBODY: u32 = 0xffff;
 
-/// All of an entry that changes, so that one exchange changes it, and whoever wins that exchange corrects the server's counts:
+/// The mutable state of an entry, packed into one word so that a single compare-and-exchange updates it. The winner of that
+/// exchange adjusts the server's counters.
 ///
 /// ```text
 ///   63                      24 23           8 7     4 3     0
 ///   │ when it expires, in ms  │ server's row │ flags │ state │
 /// ```
 pub(crate) mod word {
-    /// It is no connection, but a [`super::Reply`].
+    /// The record is a [`super::Reply`], not a connection.
     pub const REPLY: u64 = 0;
-    /// It is being removed.
+    /// The record is being removed.
     pub const DEAD: u64 = 1;
     pub const STATE: u64 = 15;
     pub const ADOPTED: u64 = 1 << 4;
-    /// Other directors should know of it.
+    /// The entry should be synchronised to other directors.
     pub const SHARED: u64 = 1 << 5;
-    /// It lasts longer than they were told.
+    /// The entry now expires later than the other directors were told.
     pub const PROLONGED: u64 = 1 << 6;
-    /// It ends with the packet that it was made for.
+    /// The entry ends with the packet that it was created for.
     pub const ONCE: u64 = 1 << 7;
     pub const SLOT_AT: u64 = 8;
     pub const SLOT: u64 = 0xffff << SLOT_AT;
     pub const EXPIRY_AT: u64 = 24;
 }
 
-/// [`Key::kind`], beside the protocol's number.
+/// The bits of [`Key::kind`], which also holds the protocol number.
 pub(crate) mod kind {
     pub const PROTOCOL: u32 = 0xff;
     pub const TEMPLATE: u32 = 1 << 8;
-    /// The ports are the serial of a template, and the word counts the connections that keep it.
+    /// The key's ports hold a template's serial, and the entry's word counts the connections that reference that template.
     pub const USERS: u32 = 1 << 9;
     pub const INET6: u32 = 1 << 10;
 }
@@ -66,30 +68,30 @@ pub(crate) mod way {
     pub const GUE_REMOTE: u8 = 8;
 }
 
-/// [`Work::request`]
+/// Values of [`Work::request`].
 pub(crate) mod request {
-    /// A packet that came to the daemon.
+    /// Processes a packet that the daemon received.
     pub const PACKET: u8 = 1;
-    /// The scheduler's next choice, into [`super::Scan::best`].
+    /// Stores the scheduler's next choice in [`super::Scan::best`].
     pub const PREDICT: u8 = 2;
     pub const INSERT: u8 = 3;
-    /// Gives the entry a new word, if it has the one in [`super::Scan::load`].
+    /// Gives the entry a new word if its current word equals [`super::Scan::load`].
     pub const REPLACE: u8 = 4;
-    /// Removes it, if it has this word.
+    /// Removes the entry if it still has the given word.
     pub const REMOVE: u8 = 5;
-    /// Removes it here and at the other directors, if it has this server.
+    /// Removes the entry here and on the other directors if it still has the given server.
     pub const FINISH: u8 = 6;
-    /// Does what its time asks for.
+    /// Expires, extends or re-announces the entry, whichever is due.
     pub const SWEEP: u8 = 7;
 }
 
-/// [`Work::verdict`], and what functions answer.
+/// Values of [`Work::verdict`], and return values of the program's functions.
 pub(crate) mod verdict {
     pub const DONE: u8 = 0;
     pub const PASS: u8 = 1;
     pub const DROP: u8 = 2;
     pub const REFUSE: u8 = 3;
-    /// Another processor was faster.
+    /// The request lost a race with another processor.
     pub const AGAIN: u8 = 4;
     /// The entry in [`super::Work::flow`] has expired: the daemon removes it and repeats the request.
     pub const EXPIRED: u8 = 5;
@@ -97,15 +99,15 @@ pub(crate) mod verdict {
     pub const REPLACED: u8 = 6;
 }
 
-/// [`Link::flags`]
+/// The bits of [`Link::flags`].
 pub(crate) mod link {
-    /// It sends back what came by it, at XDP.
+    /// XDP can send a frame back out of this interface if the frame arrived on it.
     pub const RETURNS: u16 = 1;
-    /// It sends what XDP redirects to it.
+    /// The interface transmits frames that XDP redirects to it.
     pub const SENDS: u16 = 2;
 }
 
-/// [`Plan::flags`]
+/// The bits of [`Plan::flags`].
 pub(crate) mod plan {
     pub const FALLBACK: u16 = 1;
     pub const PORT: u16 = 2;
@@ -114,41 +116,41 @@ pub(crate) mod plan {
     pub const PERSISTENT: u16 = 16;
 }
 
-/// [`Entry::tell_at`] leaves out so many bits of a time.
+/// Number of low bits that [`Entry::tell_at`] drops from a time.
 pub(crate) const TELL_SHIFT: u64 = 8;
-/// A template that still has connections when its time is over gets so much more.
+/// The extension for a template that still has connections when it expires.
 pub(crate) const HELD_MS: u64 = 60_000;
-/// Of lblc and lblcr: a destination that was not asked for is forgotten after it, and a set that did not change loses a server.
+/// For lblc and lblcr: after this time, an unused destination is forgotten, and an unchanged set loses one server.
 pub(crate) const DAY_MS: u64 = 24 * 3600 * 1000;
 
 record! {
-    /// A tuple. The map of IPv4 has only its beginning.
+    /// A connection tuple. The IPv4 map stores only the start of this struct.
     #[repr(align(8))]
     struct Key {
         ports: [u16; 2],
         kind: u32,
-        /// The source, and right behind it the destination.
+        /// The source address, immediately followed by the destination address.
         addresses: [u32; 8],
     }
 
-    /// A connection or a template. The map of IPv4 has only its beginning.
+    /// A connection or a template. The IPv4 map stores only the start of this struct.
     struct Entry {
         word: u64,
-        /// Of a template; of a connection that of the template which it keeps, or 0.
+        /// For a template, its serial. For a connection, the serial of the template that it references, or 0.
         serial: u32,
-        /// When other directors hear of it again, if it is prolonged.
+        /// When to announce the entry to other directors again, if it has been extended.
         tell_at: u32,
         way: u8,
-        /// Its replies look like those of a newer one.
+        /// Nonzero if a newer connection has the same reply tuple.
         is_displaced: u8,
-        /// The source port of full NAT, or the destination port of GUE.
+        /// The source port for full NAT, or the destination port for GUE.
         port: u16,
-        /// The source of full NAT.
+        /// The source address for full NAT.
         local: [u32; 4],
         spare: [u32; 3],
     }
 
-    /// What stands in an entry's place under the tuple of a connection's replies.
+    /// The record stored instead of an entry under a connection's reply tuple.
     struct Reply {
         word: u64,
         key: Key,
@@ -161,25 +163,25 @@ record! {
         now: u64,
     }
 
-    /// Where a scheduler stands. Before and after it, room for the options of TCP and the like.
+    /// A scheduler's working state. Before and after scheduling, it is scratch space for TCP options and similar data.
     struct Scan {
-        /// Of the best so far.
+        /// The load of the best server so far.
         load: u64,
         weight: u64,
         best: u32,
         best_place: u32,
-        /// The next to be looked at.
+        /// The next list index to examine.
         place: u32,
-        /// The least weight; of a hash, the offset.
+        /// The minimum weight, or the offset for a hash scheduler.
         level: u32,
-        /// A server that does not count.
+        /// A server to skip.
         left_out: u32,
         hashed: u32,
         first_bucket: u32,
         bucket: u32,
     }
 
-    /// What the functions of the program work on.
+    /// The context that the program's functions operate on.
     struct Work {
         flow: Flow,
         bytes: u32,
@@ -188,13 +190,13 @@ record! {
         service: u32,
         flags: u8,
         is_outbound: u8,
-        /// 0: a frame.
+        /// The request type, or 0 when forwarding a frame.
         request: u8,
         verdict: u8,
         scan: Scan,
     }
 
-    /// The key of a service. A mark stands for the address, with protocol 0.
+    /// The key of a service. For a firewall mark service, the mark replaces the address and the protocol is 0.
     struct Name {
         address: [u32; 4],
         port: u16,
@@ -202,23 +204,23 @@ record! {
         is_inet6: u8,
     }
 
-    /// Rows of servers.
+    /// A list of server rows.
     struct List {
         count: u64,
         slots: [u16; SERVERS_MAX],
     }
 
-    /// A service with its servers. It is never changed.
+    /// An immutable description of a service and its servers.
     struct Plan {
         name: Name,
         scheduler: u16,
         flags: u16,
         timeout_ms: u64,
         mask: [u32; 4],
-        /// Of wrr.
+        /// The weight step for wrr.
         step: u32,
         top: u32,
-        /// Of `order`.
+        /// Number of buckets in `order`.
         buckets: u32,
         local_count: u32,
         locals: [[u32; 4]; lvs_model::LOCAL_ADDRESSES_MAX],
@@ -229,26 +231,26 @@ record! {
         order_high: [u8; ORDER / 4],
     }
 
-    /// In the order of [`lvs_model::Counters`].
+    /// Counters, in the order of [`lvs_model::Counters`].
     struct Tally {
         connections: u64,
         packets: [u64; 2],
         bytes: [u64; 2],
     }
 
-    /// What changes of a service.
+    /// The mutable state of a service.
     struct ServiceRow {
-        /// The key of its plan; 0: there is no service.
+        /// The key of the service's plan, or 0 if the row is unused.
         plan: u64,
-        /// Of rr and wrr: the servers that are passed, above 32 bits of the level.
+        /// For rr and wrr: the number of servers already passed (high 32 bits) and the weight level (low 32 bits).
         cursor: u64,
-        /// Under which lblc and lblcr remember.
+        /// The key under which lblc and lblcr store the service's destinations.
         memory: u64,
-        /// What servers had counted when they were removed.
+        /// The counters of removed servers at the time of their removal.
         carried: Tally,
     }
 
-    /// The next machine; all zeros where only the kernel knows it.
+    /// The next hop. All zeros if only the kernel can determine it.
     #[repr(align(8))]
     struct Hop {
         mac: [u16; 3],
@@ -256,35 +258,35 @@ record! {
         link: u16,
     }
 
-    /// A server. What each packet reads has a line of the cache of its own.
+    /// A real server. The fields that every packet reads have their own cache line.
     struct ServerRow {
-        /// Its service's row plus 1; 0: it is removed.
+        /// The service's row plus 1, or 0 if the server has been removed.
         service: u64,
         hop: u64,
         mtu: u64,
         address: [u32; 4],
         port: u16,
         is_inet6: u16,
-        /// The row has a server, or had one.
+        /// Nonzero if the row holds, or once held, a server.
         is_taken: u32,
-        /// [`Entry::way`], and [`Entry::port`] above its 8 bits.
+        /// [`Entry::way`] in the low 8 bits, and [`Entry::port`] above them.
         way: u64,
         weight: u64,
-        /// Its active connections, above 32 bits of the others.
+        /// Active connections in the high 32 bits, inactive connections in the low 32 bits.
         load: u64,
         templates: u64,
         is_overloaded: u64,
         upper: u64,
-        /// Below so many it is not overloaded any more.
+        /// The server stops being overloaded when it has fewer connections than this.
         relief: u64,
-        /// Which of `sources` counts, plus 1.
+        /// The index of the current element of `sources`, plus 1.
         source: u64,
-        /// The director's address towards it.
+        /// The director's source address for reaching the server.
         sources: [[u32; 4]; 2],
         lower: u64,
-        /// The last one other than 0, for mh.
+        /// The last nonzero weight, for mh.
         last_weight: u64,
-        /// What the stripes had when its counters were 0.
+        /// The sum of the counter stripes when the server's counters were last zeroed.
         zeroed: Tally,
         name: Name,
         spare: [u32; 9],
@@ -295,70 +297,71 @@ record! {
     struct Link {
         mac: [u16; 3],
         flags: u16,
-        /// 0: there is none.
+        /// The interface index, or 0 if the row is unused.
         index: u64,
     }
 
-    /// The key of a route. The trie of IPv4 has only its beginning.
+    /// The key of a route. The IPv4 trie stores only the start of this struct.
     struct Prefix {
         length: u32,
         address: [u32; 4],
     }
 
-    /// The way to clients.
+    /// A route to clients.
     struct Route {
         hop: u64,
         mtu: u32,
-        /// A packet took it since the daemon has looked.
+        /// Nonzero if a packet has used the route since the daemon last checked.
         is_used: u32,
     }
 
-    /// A destination of lblc and lblcr.
+    /// The key of a destination for lblc and lblcr.
     struct Place {
         memory: u64,
         address: [u32; 4],
     }
 
-    /// Its servers, the oldest first.
+    /// The servers of a destination, oldest first.
     struct Set {
         used: u64,
         changed: u64,
         list: List,
     }
 
-    /// The runs of packet programs on one processor, in a cache line of their own.
+    /// Counts the runs of packet programs on one processor, in a separate cache line.
     struct Readers {
         /// Finished runs in the high 32 bits, current ones in the low 32 bits.
         runs: u64,
         padding: [u64; 7],
     }
 
-    /// What there is once.
+    /// Global state.
     struct Board {
         version: u64,
         room: u64,
-        /// The time in ms is the kernel's coarse one in ns by this, plus `ahead`.
+        /// The time in ms is the kernel's coarse time in ns divided by this value, plus `ahead`.
         divisor: u64,
         ahead: u64,
         is_watched: u64,
         /// The daemon is deleting elements, so packet programs must not insert any; see [`crate::reclaim`].
         is_reclaiming: u64,
-        /// Services by mark, of each family.
+        /// Number of firewall mark services in each address family.
         marks: [u64; 2],
-        /// In ms, by state.
+        /// Timeouts in ms, indexed by state.
         timeouts: [u64; 16],
-        /// By flags, plus 32 where replies are seen, or 64 for a reply: the next state, in four bits for each old one.
+        /// The state transition table, indexed by TCP flags, plus 32 if the director sees replies, or plus 64 for a reply. Each
+        /// element holds the next state in four bits per old state.
         steps: [u64; 96],
-        /// Zeros.
+        /// An all-zero set.
         blank: Set,
         entries: u64,
         serials: u64,
         dropped_full: u64,
-        /// The ring had no room for a change.
+        /// Nonzero if a change was lost because the ring buffer was full.
         has_overflowed: u64,
-        /// The last server for which full NAT found no source, plus 1.
+        /// The row, plus 1, of the last server for which full NAT found no source.
         sourceless: u64,
-        /// The last key of a plan.
+        /// The most recently assigned plan key.
         plans: u64,
     }
 }

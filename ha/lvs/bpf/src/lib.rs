@@ -1,16 +1,19 @@
-//! The table as a program and maps of the kernel.
+//! The connection table, implemented as BPF programs and maps in the kernel.
 //!
 //! ```text
 //!   frames ─▶ XDP ─▶ tc ─▶ the kernel's stack ─▶ trap ─▶ daemon ─▶ control program
 //!              └──────┴── maps: connections, services, servers, next hops ──┘
 //! ```
 //!
-//! The daemon assembles the programs itself ([`asm`]) and loads them by bpf(2) ([`sys`]); they decide as `lvs_table` does and rewrite as
-//! `lvs_packet` does. What they cannot send on at once they pass, unchanged and uncounted: fragments, options, ICMP, VLAN tags, packets
-//! that are too large or too old, tunnels with a checksum, an unknown next hop, a server on this machine, and the first packet of each
-//! connection. With [`lvs_model::Scheduling::BeforeFirewall`] they schedule that packet themselves, unless its family has a service by mark.
+//! The daemon assembles the programs itself ([`asm`]) and loads them with bpf(2) ([`sys`]). They make the same decisions as
+//! `lvs_table` and rewrite packets in the same way as `lvs_packet`.
 //!
-//! Programs and maps stay when the daemon ends, and the next one takes them over. It needs Linux 6.1.
+//! The programs pass any packet that they cannot forward immediately to the kernel, unchanged and uncounted: fragments, packets
+//! with options, ICMP, VLAN tags, oversized packets, an expiring TTL, tunnels with a checksum, an unknown next hop, a server on
+//! this host, and the first packet of each connection. With [`lvs_model::Scheduling::BeforeFirewall`], they schedule the first
+//! packet themselves, unless its address family has a firewall mark service.
+//!
+//! Programs and maps stay in the kernel when the daemon exits, and the next daemon takes them over. Requires Linux 6.1.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -35,22 +38,23 @@ pub use places::withdraw;
 /// Where the program runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hook {
-    /// At XDP on cards whose driver has it, else at tc.
+    /// XDP on physical NICs whose driver supports it, otherwise tc.
     Auto,
-    /// At XDP wherever the driver takes it, else at tc.
+    /// XDP on any interface whose driver accepts it, otherwise tc.
     Xdp,
-    /// At tc.
+    /// Always tc.
     Tc,
 }
 
-/// See [`Accelerator::open`].
+/// Options for [`Accelerator::open`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// Where the program runs.
     pub hook: Hook,
-    /// Those that get it; none: each one of Ethernet that has an address and is no port of another.
+    /// The interfaces to attach to. If empty, every Ethernet interface that has an address and is not a port of another
+    /// interface.
     pub interfaces: Vec<String>,
-    /// For connections and templates.
+    /// The table's capacity for connections and templates.
     pub room: u32,
     /// Whether the programs schedule new connections, or pass their first packets to the kernel.
     pub scheduling: lvs_model::Scheduling,

@@ -1,4 +1,4 @@
-//! The maps of one table: made anew, or taken over from a program that is attached.
+//! The maps of one table, either newly created or taken over from an attached program.
 
 use std::io;
 use std::marker::PhantomData;
@@ -17,28 +17,28 @@ use crate::layout::{
 use crate::sys::{Map, Memory, Program, Shape};
 
 pub(crate) const FAMILIES: [Family; 2] = [Family::Inet, Family::Inet6];
-/// Processors count apart from each other, up to so many.
+/// Maximum number of per-processor counter stripes.
 pub(crate) const STRIPES_MAX: usize = 16;
-/// The most that Linux supports.
+/// The maximum that Linux supports.
 const PROCESSORS_MAX: usize = 8192;
-/// Plans that a program may still read.
+/// Maximum number of replaced plans that a program may still be reading.
 pub(crate) const OLD_PLANS_MAX: usize = 512;
-/// Of lblc and lblcr, in all services.
+/// Maximum number of lblc and lblcr sets across all services.
 pub(crate) const SETS_MAX: u32 = 24_576;
-/// Routes and neighbours of a family.
+/// Maximum number of routes and neighbours per address family.
 pub(crate) const PREFIXES_MAX: u32 = 65_536;
-/// Room for some 80,000 changes.
+/// Enough for about 80,000 changes.
 const NEWS_BYTES: u32 = 8 << 20;
-/// Processors that have all seen room for one more connection.
+/// Spare records, because several processors may all see space for one more connection.
 const SLACK: u32 = 4096;
 
-/// For [`Rows::word`].
+/// Base operands that name fields for [`Rows::word`].
 pub(crate) const BOARD: At<Board> = R0.to();
 pub(crate) const READERS: At<Readers> = R0.to();
 pub(crate) const SERVER: At<ServerRow> = R0.to();
 pub(crate) const SERVICE: At<ServiceRow> = R0.to();
 
-/// Of an address.
+/// Number of 32-bit words in an address.
 pub(crate) fn words(family: Family) -> usize {
     if family == Family::Inet { 1 } else { 4 }
 }
@@ -51,7 +51,7 @@ pub(crate) fn entry_bytes(family: Family) -> usize {
     8 + key_bytes(family)
 }
 
-/// An array whose memory the daemon shares.
+/// An array map that is mapped into the daemon's memory.
 pub(crate) struct Rows<T> {
     pub map: Map,
     memory: Memory,
@@ -84,7 +84,7 @@ impl<T: FromBytes + IntoBytes + Immutable> Rows<T> {
         read(self.from(row, 0))
     }
 
-    /// Word by word.
+    /// Writes `value` one word at a time.
     pub fn put<U: IntoBytes + Immutable>(&self, row: usize, part: At<U>, value: &U) {
         write(self.from(row, part.offset()), value);
     }
@@ -104,7 +104,7 @@ pub(crate) fn write<T: IntoBytes + Immutable>(words: &[AtomicU64], value: &T) {
     }
 }
 
-/// A `T` of which `bytes` are the beginning.
+/// Builds a `T` from `bytes`, padded with zeros.
 pub(crate) fn padded<T: FromBytes + IntoBytes>(bytes: &[u8]) -> T {
     let mut value = T::new_zeroed();
     value.as_mut_bytes()[..bytes.len()].copy_from_slice(bytes);
@@ -115,21 +115,21 @@ pub(crate) struct Maps {
     pub board: Rows<Board>,
     pub services: Rows<ServiceRow>,
     pub servers: Rows<ServerRow>,
-    /// [`SLOTS`] for each stripe.
+    /// [`SLOTS`] rows for each stripe.
     pub tallies: Rows<Tally>,
     pub links: Rows<Link>,
     /// One row for each processor.
     pub readers: Rows<Readers>,
-    /// Connections, their replies, templates and their counts.
+    /// Connections, their reply records, templates and their reference counts.
     pub flows: [Map; 2],
     pub routes: [Map; 2],
-    /// A service's row plus 1, by its [`Name`].
+    /// Maps a service's [`Name`] to its row plus 1.
     pub names: Map,
     pub plans: Map,
     pub sets: Map,
-    /// A ring of [`Flow`]s that other directors should hear of.
+    /// A ring buffer of [`Flow`]s to announce to other directors.
     pub news: Map,
-    /// Where the ring is read, and where it is written with all that is in it.
+    /// The ring buffer's consumer page, and its producer page followed by the data.
     ring: [Memory; 2],
     pub stripes: usize,
     /// No two processors share a stripe.
@@ -144,7 +144,7 @@ fn hint(e: &io::Error) -> &'static str {
     }
 }
 
-/// The highest number that a processor may ever have, plus 1.
+/// The highest possible processor number, plus 1.
 fn processors() -> Option<usize> {
     let possible = std::fs::read_to_string("/sys/devices/system/cpu/possible").ok()?;
     Some(possible.trim().rsplit(['-', ',']).next()?.parse::<usize>().ok()? + 1)
@@ -159,10 +159,11 @@ impl Maps {
         let array =
             |name, bytes, rows: usize| map(name, Shape::ARRAY, [4, bytes], rows as u32, Shape::MMAPABLE);
         let hash = |name, sizes, entries| map(name, Shape::HASH, sizes, entries, Shape::NO_PREALLOC);
-        // A connection has its replies beside it, and a template its count.
-        // The slack is not worth twice as many buckets.
+        // A connection also needs a reply record, and a template needs a reference count. The slack is dropped if it would double
+        // the number of buckets.
         let records = (2 * room + SLACK).min((2 * room).next_power_of_two());
-        // Memory that is there already halves the time of a new connection. IPv6 would take twice as much, and often for nothing.
+        // Preallocation halves the time to create a connection. For IPv6 it would take twice as much memory, which would often go
+        // unused.
         let flows = |name, family| {
             let flags = if family == Family::Inet { 0 } else { Shape::NO_PREALLOC };
             map(name, Shape::HASH, [key_bytes(family), entry_bytes(family)], records, flags)
@@ -199,7 +200,7 @@ impl Maps {
         })
     }
 
-    /// Empty ones.
+    /// Creates empty maps.
     pub fn new(room: u32) -> io::Result<Maps> {
         let maps = Maps::of(room, |shape| {
             let name = shape.name.clone();
@@ -212,7 +213,7 @@ impl Maps {
         Ok(maps)
     }
 
-    /// Those of `program`; an error says why they do not fit.
+    /// Opens the maps of `program`. An error explains why they are incompatible.
     pub fn of_program(program: &Program, room: u32) -> io::Result<Maps> {
         let unfit = |why: &str| io::Error::other(why.to_owned());
         let maps = Maps::of(room, |shape| {
@@ -244,7 +245,7 @@ impl Maps {
         ])
     }
 
-    /// What they take while they are empty.
+    /// The memory that the maps use while they are empty.
     pub fn fixed_bytes(&self) -> u64 {
         const BUCKET_BYTES: u64 = 16;
         const RECORD_BYTES: u64 = 48;
@@ -261,7 +262,7 @@ impl Maps {
         self.all().map(|map| bytes(map.shape())).sum()
     }
 
-    /// Takes what is in the ring.
+    /// Drains the ring buffer.
     pub fn take_news(&self) -> Vec<Flow> {
         const IS_BUSY: u32 = 1 << 31;
         let (taken, written) = (&self.ring[0].words()[0], self.ring[1].words());

@@ -1,6 +1,7 @@
-//! Which interface has which program.
+//! Decides which programs are attached to which interface.
 //!
-//! Each one that is served has the program at tc. Where XDP is safe it has that, too, and what XDP cannot send on is passed to tc.
+//! Every served interface has the tc program. If XDP is safe on the interface, it also has the XDP program, which passes frames
+//! that it cannot forward on to tc.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,11 +18,11 @@ use crate::maps::Maps;
 use crate::sys::{Kind, Program};
 use crate::{Hook, Settings, program};
 
-/// Of the programs that are attached.
+/// The name of the attached programs.
 const NAME: &str = "plinth_lvs";
 /// The trap's device.
 const TRAP: &str = "plinth-lvs";
-/// Calls between two looks at interfaces that seem to be the same.
+/// Number of calls between two full checks while the interfaces appear unchanged.
 const PAUSE: u32 = 4;
 
 /// An interface that is served.
@@ -30,9 +31,9 @@ struct Place {
     name: String,
     has_xdp: bool,
     has_tc: bool,
-    /// Why it has no faster way.
+    /// Why the interface does not use a faster hook.
     why: Option<String>,
-    /// The driver has refused XDP with this MTU. Another try may cost the link a moment.
+    /// The MTU at which the driver refused XDP, and the error. Retrying may briefly interrupt the link.
     refusal: Option<(u32, String)>,
 }
 
@@ -44,14 +45,14 @@ pub(crate) struct Places {
     tc: Program,
     /// The ids of an earlier daemon's programs.
     inherited: Vec<u32>,
-    /// Loaded when it is needed.
+    /// Loaded on demand.
     xdp: Option<Program>,
     places: BTreeMap<u32, Place>,
-    /// Of each interface that has a row.
+    /// The flags of each interface that has a row.
     flags: BTreeMap<u32, u16>,
-    /// What the rows say.
+    /// The current contents of the rows.
     rows: BTreeMap<usize, layout::Link>,
-    /// The interfaces at the last look, with their MTU.
+    /// The index and MTU of each interface at the last check.
     seen: Vec<(u32, u32)>,
     pause: u32,
 }
@@ -62,7 +63,7 @@ fn load(maps: &Maps, kind: Kind, scheduling: Scheduling) -> io::Result<Program> 
     Ok(program)
 }
 
-/// Who has a hook.
+/// The owner of a hook.
 enum Holder {
     Nobody,
     /// This daemon or an earlier one.
@@ -83,7 +84,7 @@ impl Holder {
     }
 }
 
-/// The programs that an earlier daemon has left.
+/// Returns the programs that an earlier daemon left attached.
 pub(crate) fn left(hooks: &Hooks) -> io::Result<Vec<Program>> {
     let mut ids = BTreeSet::new();
     for device in hooks.devices()? {
@@ -93,7 +94,7 @@ pub(crate) fn left(hooks: &Hooks) -> io::Result<Vec<Program>> {
     Ok(ids.into_iter().rev().filter_map(ours).collect())
 }
 
-/// Takes away those of our programs that `goes` says.
+/// Detaches those of our programs whose ID matches `goes`.
 fn detach(hooks: &Hooks, device: &Device, goes: impl Fn(u32) -> bool) -> io::Result<()> {
     let ours = |id: Option<u32>| {
         if let Holder::Plinth(program) = Holder::of(id.filter(|id| goes(*id))) { Some(program) } else { None }
@@ -107,17 +108,18 @@ fn detach(hooks: &Hooks, device: &Device, goes: impl Fn(u32) -> bool) -> io::Res
 }
 
 fn detach_all(hooks: &Hooks, goes: impl Fn(u32) -> bool) -> io::Result<()> {
-    // One that fails does not keep the others.
+    // A failure on one interface does not stop the others from being detached.
     let done: Vec<_> = hooks.devices()?.iter().map(|device| detach(hooks, device, &goes)).collect();
     done.into_iter().collect()
 }
 
-/// Takes the programs of any daemon off all interfaces, and with them their table: for one that forwards in another way.
+/// Detaches the programs of any daemon from all interfaces, which also frees their table. For use by a daemon that forwards by
+/// another method.
 pub fn withdraw() -> io::Result<()> {
     detach_all(&Hooks::open()?, |_| true)
 }
 
-/// Why XDP is not even tried.
+/// Returns the reason not to try XDP on this device, if any.
 fn objection(hook: Hook, device: &Device) -> Option<String> {
     match (hook, device.kind.as_deref(), device.bus.as_deref()) {
         (Hook::Tc, ..) => Some("tc was asked for".to_owned()),
@@ -168,7 +170,7 @@ impl Places {
         })
     }
 
-    /// Gives the interfaces their rows, and their programs if it `attaches`; says which have a row.
+    /// Assigns rows to the interfaces and, if `attaches` is set, attaches their programs. Returns the interfaces that have a row.
     pub fn tend(&mut self, kernel: &Kernel, maps: &Maps, attaches: bool) -> io::Result<Vec<Link>> {
         let mut all = kernel.links()?;
         all.retain(|link| (link.mac.is_some() || link.is_loopback) && link.name != TRAP);
@@ -245,7 +247,7 @@ impl Places {
         Ok(())
     }
 
-    /// A card has queues for XDP while it has a program, and a veth while its peer has one or merges packets.
+    /// A NIC has XDP transmit queues while it has a program. A veth has them while its peer has a program or has GRO enabled.
     fn flags_of(&self, device: &Device, senders: Option<&[u32]>) -> u16 {
         let has_xdp = self.places.get(&device.index).is_some_and(|place| place.has_xdp);
         let says_so = senders.map_or(has_xdp && self.hook == Hook::Xdp, |all| all.contains(&device.index));
@@ -304,14 +306,14 @@ impl Places {
                 place.refusal.insert((link.mtu, why)).1.clone()
             }
         };
-        // It would go on with a table that nobody keeps.
+        // Otherwise the old program would keep forwarding with a table that no daemon maintains.
         match old.map(|old| self.hooks.set_xdp(link.index, Some(old), None)) {
             Some(Err(e)) => Err(format!("{why}; an earlier program stays at XDP: {e}")),
             _ => Err(why),
         }
     }
 
-    /// Takes its own programs away, and those that it has found; not those that another has put in their place.
+    /// Detaches this daemon's programs and those it inherited, but not programs that another daemon has attached in their place.
     pub fn close(&mut self) -> io::Result<()> {
         let own = [Some(&self.tc), self.xdp.as_ref()].map(|program| program.map(|program| program.id));
         detach_all(&self.hooks, |id| own.contains(&Some(id)) || self.inherited.contains(&id))?;

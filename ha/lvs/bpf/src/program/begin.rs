@@ -1,4 +1,4 @@
-//! A new connection: its service, its template, its source under full NAT.
+//! Creates a new connection: finds its service, its template and, for full NAT, its source.
 
 use lvs_model::{LOCAL_ADDRESSES_MAX, State};
 use lvs_table::FULL_NAT_PORTS;
@@ -12,21 +12,21 @@ use crate::layout::{
 
 const PLAN: At<Plan> = R7.to();
 const SERVER: At<ServerRow> = R8.to();
-/// Sources that are tried for one connection are this squared: enough until 97 of 100 are taken.
+/// The square of this value is the number of sources tried per connection, which is enough until 97% of them are in use.
 const TRIES: usize = 16;
 
-/// Gives `entry` the way of [`SERVER`].
+/// Gives `entry` the forwarding method of [`SERVER`].
 fn take_way(a: &mut Asm, entry: At<Entry>) -> &mut Asm {
     a.clear(entry).set(R1, SERVER.way()).set(entry.way(), R1).shr(R1, 8).set(entry.port(), R1)
 }
 
-/// Gives `entry` a word of the time in R2, the scheduler's choice, and what is in R3.
+/// Builds the word of `entry` from the timeout in R2, the scheduler's choice, and the state and flags in R3.
 fn make_word(a: &mut Asm, entry: At<Entry>) -> &mut Asm {
     a.add(R2, FLOW.now()).shl(R2, word::EXPIRY_AT).set(R1, WORK.scan().best()).shl(R1, word::SLOT_AT);
     a.or(R2, R1).or(R2, R3).set(entry.word(), R2)
 }
 
-/// `then` for a packet of UDP.
+/// Runs `then` if the packet is UDP.
 fn if_udp(a: &mut Asm, then: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
     a.set(R1, FLOW.key().kind()).and(R1, kind::PROTOCOL).when(R1.is(UDP), then)
 }
@@ -46,7 +46,7 @@ impl Writer<'_> {
         let ask = |a: &mut Asm| {
             a.map(R1, &self.maps.names).point(R2, NAME).call(Helper::MapLookup).go_if(R0.not(0), found);
         };
-        // The firewall comes after us, and its mark would go before any address.
+        // The firewall runs after this program, and a mark that it sets would take precedence over any address.
         self.board(a, R1, BOARD.marks().nth(self.family as usize));
         a.all(&[R1.u64(0).not(0), WORK.request().is(0)], |a| a.go(pass));
         a.clear(NAME).set(NAME.is_inet6(), u8::from(self.is_inet6()));
@@ -109,12 +109,12 @@ impl Writer<'_> {
         a.place(pass).exit(verdict::PASS).place(drop).exit(verdict::DROP)
     }
 
-    /// Sets [`crate::layout::Scan::best`] by the client's template or by the scheduler, if there is room.
+    /// Sets [`crate::layout::Scan::best`] from the client's template or from the scheduler, if the table has space.
     fn choose(self, a: &mut Asm) -> &mut Asm {
         const TEMPLATE: At<Flow> = STACK.at(-104);
         let (key, entry, best): (At<Key>, _, _) = (TEMPLATE.key(), TEMPLATE.entry(), WORK.scan().best());
         let board: At<Board> = R1.to();
-        // R9: the entries that it needs.
+        // R9: the number of entries that the connection needs.
         a.clear(TEMPLATE).set(TEMPLATE.now(), FLOW.now()).set(best, NOBODY).set(R9, 1);
         if_udp(a, |a| a.when(PLAN.flags().has(plan::ONE_PACKET), |a| a.set(R9, 0)));
         a.when(PLAN.flags().has(plan::PERSISTENT), |a| {
@@ -162,12 +162,13 @@ impl Writer<'_> {
         take_way(row(a, &self.maps.servers.map, best, R8, again), entry);
         a.set(R2, PLAN.timeout_ms()).set(R3, State::None as u64 | word::SHARED);
         stamp(make_word(a, entry), TEMPLATE, entry);
-        // Two first connections of a client may come at once: the one whose template is second follows the other.
+        // A client's first two connections may arrive concurrently. The connection that loses the race to insert its template
+        // uses the other's template.
         run(a, self.own.insert, TEMPLATE).when(R0.not(verdict::DONE), |a| a.exit(R0));
         self.tell(a, TEMPLATE).exit(verdict::DONE).place(again).exit(verdict::AGAIN)
     }
 
-    /// Tries some sources for a connection under full NAT, and reserves the replies to one.
+    /// Tries several sources for a full NAT connection, and reserves the reply tuple of the first free source.
     fn claim(self, a: &mut Asm) -> &mut Asm {
         let (entry, none) = (FLOW.entry(), a.label());
         self.server(a, entry.word(), R8, none);

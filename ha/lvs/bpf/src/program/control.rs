@@ -1,4 +1,5 @@
-//! The program that the daemon runs: each run takes the next [`Work`] from the desk, and leaves its answer there.
+//! The control program, which the daemon runs. Each run takes the next [`Work`] from the request buffer and stores the result
+//! there.
 
 use lvs_model::Scheduling;
 
@@ -11,7 +12,7 @@ use crate::sys::Map;
 
 const ENTRY: At<Entry> = R7.to();
 
-/// The desk has the number of the next request, of all, and then these.
+/// The request buffer holds the index of the next request, the number of requests, and then the requests.
 pub(super) fn write(a: &mut Asm, writers: [Writer<'_>; 2], desk: &Map) {
     let (idle, answer) = (a.label(), a.label());
     a.inside(R6, desk, 0).set(R1, R6.u64(0)).go_if(R1.ge(R6.u64(8)), idle).go_if(R1.ge(DESK), idle);
@@ -25,20 +26,20 @@ pub(super) fn write(a: &mut Asm, writers: [Writer<'_>; 2], desk: &Map) {
 }
 
 impl Writer<'_> {
-    /// Goes to `answer` with a verdict in R0.
+    /// Jumps to `answer` with a verdict in R0.
     fn serve(self, a: &mut Asm, answer: Label) -> &mut Asm {
         let (flow, exits, again) = (OWN.flow(), Exits::new(a), a.label());
         let case = |a: &mut Asm, request: u8, body: &dyn Fn(&mut Asm) -> &mut Asm| {
             a.when(OWN.request().is(request), |a| body(a).go(answer));
         };
         case(a, request::PACKET, &|a| {
-            // The daemon's packets have passed the firewall already.
+            // The daemon's packets have already passed the firewall.
             self.find(a, exits, Scheduling::BeforeFirewall);
             self.advance(a, false).set(flow.entry().word(), R9).set(R0, verdict::DONE)
         });
         case(a, request::PREDICT, &|a| {
             self.service(a, OWN.service(), R8, R7, exits.pass);
-            // The schedulers' helpers find their work in R6.
+            // The schedulers' helpers expect their context in R6.
             self.prepare_scan(a.set(R9, R6).point(R6, OWN)).set(R6, R9);
             run_with(a, self.all.schedule, OWN, R7.to::<Plan>())
         });
@@ -66,7 +67,7 @@ impl Writer<'_> {
         })
     }
 
-    /// Gives the entry, which has the word in R9, the one in [`OWN`].
+    /// Atomically replaces the entry's word, expected in R9, with the word in [`OWN`].
     fn exchange(a: &mut Asm, again: Label) -> &mut Asm {
         a.set(R1, OWN.flow().entry().word())
             .set(R0, R9)
@@ -85,7 +86,8 @@ impl Writer<'_> {
         a.set(R0, verdict::DONE)
     }
 
-    /// Ends what has lapsed, holds a template for its connections, and tells of what lasts longer than the others think.
+    /// Ends an expired entry, extends a template that still has connections, and announces an entry that will outlive the other
+    /// directors' copies.
     fn sweep(self, a: &mut Asm, answer: Label, again: Label) -> &mut Asm {
         let (flow, entry, key) = (OWN.flow(), OWN.flow().entry(), OWN.scan().part(0));
         self.copy_entry(a, entry, ENTRY).set(entry.word(), R9);

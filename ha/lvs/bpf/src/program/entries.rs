@@ -1,4 +1,4 @@
-//! Entries are put into the table and taken out, with all that belongs to them: counts, replies, templates.
+//! Inserts and removes table entries, together with their counters, reply records and template references.
 
 use lvs_model::State;
 
@@ -7,14 +7,14 @@ use crate::asm::{Asm, At, Helper, Operand, R0, R1, R2, R3, R4, R5, R7, R8, R9, R
 use crate::layout::{Entry, Flow, Key, Plan, Reply, ServerRow, TELL_SHIFT, kind, plan, verdict, way, word};
 use crate::maps::key_bytes;
 
-/// On the stack of a function, for the maps.
+/// Stack slots in a function, for map keys and values.
 pub(super) const KEY: At<Key> = STACK.at(-48);
 const VALUE: At<Entry> = STACK.at(-96);
 const REPLY: At<Reply> = VALUE.part(0);
-/// BPF_RB_NO_WAKEUP: the daemon asks.
+/// BPF_RB_NO_WAKEUP, because the daemon polls.
 const SILENTLY: u32 = 1;
 
-/// `to` = what a connection with `word` adds to [`ServerRow::load`]. Spoils R5.
+/// `to` = the amount that a connection with `word` adds to [`ServerRow::load`]. Clobbers R5.
 pub(super) fn share(a: &mut Asm, to: Reg, word: impl Operand) -> &mut Asm {
     let active = State::ALL.iter().filter(|(state, _)| lvs_table::is_active(*state));
     let active = active.fold(0u32, |all, (state, _)| all | 1 << *state as u32);
@@ -22,13 +22,14 @@ pub(super) fn share(a: &mut Asm, to: Reg, word: impl Operand) -> &mut Asm {
     a.set(R5, to).set(to, 1).shl(to, R5)
 }
 
-/// Notes in `to` when the others must hear of `flow` again: before half of its time, with room for a sweep that is late.
+/// Records in `to` when `flow` must be announced to the other directors again: before half of its lifetime has passed, with a
+/// margin for a late sweep.
 pub(super) fn stamp(a: &mut Asm, flow: At<Flow>, to: At<Entry>) -> &mut Asm {
     a.set(R1, flow.entry().word()).shr(R1, word::EXPIRY_AT).mul(R1, 3);
     a.set(R2, flow.now()).mul(R2, 5).add(R1, R2).shr(R1, 3 + TELL_SHIFT).set(to.tell_at(), R1)
 }
 
-/// As `lvs_table::is_overloaded`.
+/// Updates the overload flag in the same way as `lvs_table::is_overloaded`.
 fn weigh(a: &mut Asm, server: At<ServerRow>) -> &mut Asm {
     a.set(R3, server.upper()).when(R3.not(0), |a| {
         a.set(R1, server.load()).set(R2, R1).shr(R2, 32).add32(R1, R2);
@@ -38,7 +39,7 @@ fn weigh(a: &mut Asm, server: At<ServerRow>) -> &mut Asm {
 }
 
 impl Writer<'_> {
-    /// Puts `flow` among the changes, if it is one that others hear of.
+    /// Queues `flow` as a change, if it is synchronised to other directors.
     pub(super) fn tell(self, a: &mut Asm, flow: At<Flow>) -> &mut Asm {
         a.set(R2, flow.entry().word()).and(R2, word::SHARED | word::ADOPTED);
         self.board(a, R1, BOARD.is_watched()).all(&[R2.is(word::SHARED), R1.u64(0).not(0)], |a| {
@@ -48,7 +49,7 @@ impl Writer<'_> {
         })
     }
 
-    /// Ends `flow` before its time, here and at the others.
+    /// Ends `flow` before it expires, here and on the other directors.
     pub(super) fn finish(self, a: &mut Asm, flow: At<Flow>) -> &mut Asm {
         super::run(a, self.own.end, flow).when(R0.is(verdict::DONE), |a| {
             a.and(flow.entry().word(), (1 << word::EXPIRY_AT) - 1);
@@ -56,18 +57,19 @@ impl Writer<'_> {
         })
     }
 
-    /// Makes `key` that of the count of a template's connections.
+    /// Sets `key` to the key of a template's reference count.
     fn users_key(self, a: &mut Asm, key: At<Key>, serial: At<u32>) -> &mut Asm {
         a.clear(key).set(key.ports().part::<u32>(0), serial).set(key.kind(), kind::USERS | self.kind())
     }
 
-    /// Goes to `missing` where there is no template with `serial`; else R1 points to the count of its connections. Spoils `key`.
+    /// Points R1 at the reference count of the template with `serial`, or jumps to `missing` if there is no such template.
+    /// Clobbers `key`.
     pub(super) fn users(self, a: &mut Asm, key: At<Key>, serial: At<u32>, missing: super::Label) -> &mut Asm {
         self.users_key(a, key, serial);
         self.look_up(a, key, R1, missing)
     }
 
-    /// Makes `to` the key of the template for the client of `of`.
+    /// Sets `to` to the template key for the client of `of`.
     pub(super) fn template_key(self, a: &mut Asm, to: At<Key>, of: At<Key>, plan: At<Plan>) -> &mut Asm {
         a.each(self.words(), |a, n| {
             a.set(R1, self.source(of).nth(n)).and(R1, plan.mask().nth(n)).set(self.source(to).nth(n), R1)
@@ -78,7 +80,7 @@ impl Writer<'_> {
         a.or(R1, kind::TEMPLATE | self.kind()).set(to.kind(), R1)
     }
 
-    /// Makes [`KEY`] the tuple of the replies of [`FLOW`].
+    /// Sets [`KEY`] to the reply tuple of [`FLOW`].
     fn reply_key(self, a: &mut Asm, server: At<ServerRow>) -> &mut Asm {
         let (key, entry) = (FLOW.key(), FLOW.entry());
         self.copy_address(a, self.source(KEY), server.address()).set(KEY.kind(), key.kind());
@@ -98,7 +100,7 @@ impl Writer<'_> {
         )
     }
 
-    /// Writes [`VALUE`] under [`KEY`]; R0 is 0 or an error's number, in 32 bits.
+    /// Stores [`VALUE`] under [`KEY`]. R0 receives 0 or a 32-bit error number.
     fn store(self, a: &mut Asm, how: u32) -> &mut Asm {
         self.flows(a).point(R2, KEY).point(R3, VALUE).set(R4, how).call(Helper::MapUpdate).set32(R0, R0)
     }
@@ -107,14 +109,14 @@ impl Writer<'_> {
         self.flows(a).point(R2, KEY).call(Helper::MapDelete)
     }
 
-    /// Lets the replies of [`FLOW`] lead to it; R0 as of [`Self::store`].
+    /// Stores a reply record that points to [`FLOW`]. Sets R0 like [`Self::store`].
     pub(super) fn offer_reply(self, a: &mut Asm, server: At<ServerRow>, how: u32) -> &mut Asm {
         self.reply_key(a, server).set(REPLY.word(), word::REPLY);
         self.copy_key(a, REPLY.key(), FLOW.key());
         self.store(a, how)
     }
 
-    /// Runs `remove` if a reply leads to [`FLOW`]; [`KEY`] is its tuple then, and R1 points to it.
+    /// Runs `remove` if a reply record points to [`FLOW`]. In `remove`, [`KEY`] is the reply tuple and R1 points to the record.
     fn unlink(self, a: &mut Asm, remove: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
         let reply: At<Reply> = R1.to();
         a.block(|a, done| {
@@ -125,7 +127,7 @@ impl Writer<'_> {
         })
     }
 
-    /// Adds [`FLOW`] to the counts of its server and of the table, `sign` times.
+    /// Adds [`FLOW`] to (`sign` = 1) or subtracts it from (`sign` = -1) the counters of its server and of the table.
     fn account(self, a: &mut Asm, server: At<ServerRow>, sign: i32) -> &mut Asm {
         a.either(
             FLOW.key().kind().has(kind::TEMPLATE),
@@ -135,7 +137,7 @@ impl Writer<'_> {
         self.board(a, R1, BOARD.entries()).atomic_add(R1.u64(0), sign)
     }
 
-    /// A connection lets go of its template, and a template of its connections.
+    /// For a connection, drops its template reference. For a template, deletes its reference count.
     fn untie(self, a: &mut Asm) -> &mut Asm {
         a.block(|a, done| {
             self.users(a.go_if(FLOW.entry().serial().is(0), done), KEY, FLOW.entry().serial(), done);
@@ -153,13 +155,13 @@ impl Writer<'_> {
         a.function("insert", self.own.insert, &flow, |a| self.insert(a));
         a.function("link", self.own.link, &flow, |a| self.link(a));
         a.function("end", self.own.end, &flow, |a| self.end(a));
-        // The connection could not be inserted. A sweep deletes the reply that was reserved for it.
+        // Called if the connection could not be inserted. A sweep deletes the reply record that was reserved for it.
         a.function("abandon", self.own.abandon, &flow, |a| {
             self.unlink(a, |a| a.set(R1.u64(0), word::DEAD)).exit(verdict::DONE)
         });
     }
 
-    /// Makes a connection keep its client's template, where that leads to the same server. The caller stores the serial.
+    /// Makes a connection reference its client's template, if the template has the same server. The caller stores the serial.
     fn tie(self, a: &mut Asm) -> &mut Asm {
         let (server, plan, template): (At<ServerRow>, At<Plan>, At<Entry>) = (R8.to(), R7.to(), R9.to());
         let serial = FLOW.entry().serial();
@@ -177,7 +179,8 @@ impl Writer<'_> {
         .exit(verdict::DONE)
     }
 
-    /// Adds it where there is none; a template gets its serial. It is counted first, so that no count is ever below 0.
+    /// Inserts the entry if its key is free, and assigns a serial to a template. The entry is counted first, so that no counter
+    /// ever drops below 0.
     fn insert(self, a: &mut Asm) -> &mut Asm {
         let server: At<ServerRow> = R8.to();
         a.block(|a, failed| {
@@ -194,7 +197,7 @@ impl Writer<'_> {
                 self.copy_entry(a, VALUE, FLOW.entry());
                 self.store(a, IF_ABSENT).when(R0.is(0), |a| weigh(a, server).exit(verdict::DONE))
             });
-            // `untie` may delete the new template's count: no other program knows its serial.
+            // `untie` may safely delete the new template's reference count, because no other program knows its serial.
             a.set(R7, R0).add32(R7, libc::EEXIST);
             self.account(a, server, -1);
             self.untie(a).when(R7.is(0), |a| a.exit(verdict::AGAIN));
@@ -203,8 +206,8 @@ impl Writer<'_> {
         .exit(verdict::DROP)
     }
 
-    /// Lets the replies of a new entry lead to it. Where a client has come to one server by two services from one port, the newer
-    /// connection has them, and the older one asks for them with each of its packets.
+    /// Creates the reply record for a new entry. If a client has reached the same server from the same port through two services,
+    /// the newer connection gets the reply record, and the older connection reclaims it with each of its packets.
     fn link(self, a: &mut Asm) -> &mut Asm {
         let (server, other): (At<ServerRow>, At<Reply>) = (R8.to(), R7.to());
         let displace = |a: &mut Asm, done| {
@@ -234,7 +237,7 @@ impl Writer<'_> {
         .exit(verdict::DONE)
     }
 
-    /// Removes it if it still has this word. Its tuple is free only when all else is gone.
+    /// Removes the entry if it still has the given word. Its tuple is freed only after all related records are gone.
     fn end(self, a: &mut Asm) -> &mut Asm {
         let (entry, server): (At<Entry>, At<ServerRow>) = (R7.to(), R8.to());
         a.block(|a, changed| {

@@ -1,7 +1,8 @@
-//! The main function at XDP and at tc: which frames are ours, and whether they can go on from here.
+//! The main function for XDP and tc. It decides which frames belong to the load balancer, and whether the program can forward
+//! them.
 //!
-//! Nothing of a frame is changed or counted before it is sure to leave. What is passed comes to the daemon by the trap, or from XDP to
-//! the program at tc.
+//! A frame is neither changed nor counted until it is certain to be forwarded. A passed frame reaches the daemon through the
+//! trap, or goes from XDP to the tc program.
 
 use lvs_model::Scheduling;
 
@@ -11,31 +12,31 @@ use crate::asm::{Asm, At, Helper, Label, Operand, R0, R1, R2, R3, R4, R5, R6, R7
 use crate::layout::{Board, Hop, LINKS, Link, Prefix, Readers, Route, kind, link, way};
 use crate::sys::Kind;
 
-/// The header of Ethernet.
+/// The size of the Ethernet header.
 pub(super) const ETHERNET: i16 = 14;
-/// The longest headers that are looked at.
+/// The maximum size of the headers that are inspected.
 const HEADERS_MAX: i32 = 14 + 40 + 60;
 pub(super) const ETHER_TYPES: [u16; 2] = [0x0800, 0x86dd];
 
-/// Of the main function, below [`OWN`].
+/// The main function's local variables, below [`OWN`].
 const LOCALS: i16 = -8 - size_of::<crate::layout::Work>() as i16;
 pub(super) const HOP: At<Hop> = STACK.at(LOCALS - 8);
-/// The interface that it leaves by.
+/// The outgoing interface.
 pub(super) const OUT: At<Link> = STACK.at(LOCALS - 24);
 pub(super) const MTU: At<u32> = STACK.at(LOCALS - 28);
-/// The largest packet that it is on the wire: at tc it may be many.
+/// The size of the largest resulting packet on the wire. At tc, one frame may represent many packets.
 pub(super) const LARGEST: At<u32> = STACK.at(LOCALS - 32);
-/// Of TCP or UDP.
+/// The size of the TCP or UDP header.
 pub(super) const HEADER_BYTES: At<u32> = STACK.at(LOCALS - 36);
-/// What is put into it, or around it.
+/// Number of bytes inserted into the packet or added by encapsulation.
 pub(super) const GROWTH: At<u32> = STACK.at(LOCALS - 40);
 
-/// Of struct __sk_buff.
+/// Fields of `struct __sk_buff`.
 const SKB_LENGTH: At<u32> = R6.at(0);
 const SKB_HAS_VLAN: At<u32> = R6.at(20);
 const SKB_SEGMENT_BYTES: At<u32> = R6.at(176);
 
-/// Writes code for one family at one hook; R6 points to the hook's context.
+/// Emits code for one address family at one hook. R6 points to the hook's context.
 #[derive(Clone, Copy)]
 pub(super) struct Frames<'a> {
     pub writer: Writer<'a>,
@@ -43,12 +44,12 @@ pub(super) struct Frames<'a> {
     pub exits: Exits,
 }
 
-/// R4 = the sum in R4, in 16 bits. Spoils R5.
+/// Folds the sum in R4 to 16 bits. Clobbers R5.
 pub(super) fn fold(a: &mut Asm) -> &mut Asm {
     a.each(0..3, |a, _| a.set(R5, R4).shr(R5, 16).and(R4, 0xffff).add(R4, R5))
 }
 
-/// R4 = the sum of the IPv4 header so far from R2.
+/// R4 = the sum of the IPv4 header at offset `at` from R2.
 pub(super) fn sum_header(a: &mut Asm, at: i16) -> &mut Asm {
     fold(a.set(R4, R2.u32(at)).each(1..5, |a, n| a.add(R4, R2.u32(at + 4 * n))))
 }
@@ -64,28 +65,28 @@ pub(super) fn write(a: &mut Asm, writers: [Writer<'_>; 2], hook: Kind, schedulin
     for (frames, ether_type) in [four, six].into_iter().zip(ETHER_TYPES) {
         a.when(R2.u16(12).is(be(ether_type)), |a| frames.forward(a, scheduling));
     }
-    // XDP_PASS, XDP_DROP; TC_ACT_UNSPEC, so that the next filter has its turn, TC_ACT_SHOT.
+    // XDP_PASS and XDP_DROP, or TC_ACT_UNSPEC (so that the next filter runs) and TC_ACT_SHOT.
     let (pass, drop) = if hook == Kind::Xdp { (2, 1) } else { (-1, 2) };
     a.place(exits.pass).exit(pass).place(exits.drop).exit(drop);
 }
 
 impl Frames<'_> {
-    /// The index of the interface that it came by.
+    /// The index of the incoming interface.
     fn arrival(self) -> At<u32> {
         R6.at(if self.hook == Kind::Xdp { 12 } else { 40 })
     }
 
-    /// Of its IP header.
+    /// The size of the IP header.
     pub fn ip_bytes(self) -> i16 {
         if self.writer.is_inet6() { 40 } else { 20 }
     }
 
-    /// Where the header of TCP or UDP begins.
+    /// The offset of the TCP or UDP header.
     pub fn transport(self) -> i16 {
         ETHERNET + self.ip_bytes()
     }
 
-    /// Where its source address stands.
+    /// The packet's addresses, starting with the source.
     pub fn addresses(self) -> At<[u32; 8]> {
         R2.at(ETHERNET + if self.writer.is_inet6() { 8 } else { 12 })
     }
@@ -96,33 +97,33 @@ impl Frames<'_> {
         a.set(R2, R6.u32(at)).set(R3, R6.u32(at + 4))
     }
 
-    /// Goes to `short` unless there are `bytes` between R2 and R3.
+    /// Jumps to `short` unless there are at least `bytes` bytes between R2 and R3.
     pub fn need(a: &mut Asm, bytes: i16, short: Label) -> &mut Asm {
         a.set(R0, R2).add(R0, i32::from(bytes)).go_if(R0.gt(R3), short)
     }
 
-    /// Both.
+    /// Combines `ends` and `need`.
     pub fn reach(self, a: &mut Asm, bytes: i16, short: Label) -> &mut Asm {
         Self::need(self.ends(a), bytes, short)
     }
 
-    /// `to` = the bytes of the frame, after [`Self::reach`].
+    /// `to` = the frame's length. Call after [`Self::reach`].
     pub fn length(self, a: &mut Asm, to: Reg) -> &mut Asm {
         if self.hook == Kind::Xdp { a.set(to, R3).sub(to, R2) } else { a.set(to, SKB_LENGTH) }
     }
 
-    /// At tc the headers may lie in pages.
+    /// Pulls the headers into the linear area, because at tc they may be in page fragments.
     fn make_linear(self, a: &mut Asm) -> &mut Asm {
         self.ends(a).sub(R3, R2).set(R2, SKB_LENGTH).when(R2.gt(HEADERS_MAX), |a| a.set(R2, HEADERS_MAX));
         a.when(R3.lt(R2), |a| a.set(R1, R6).call(Helper::SkbPullData))
     }
 
-    /// R7 = its protocol, R1 = its bytes; passes what a router would not simply send on.
+    /// R7 = the protocol, R1 = the packet's length. Passes any packet that a router would not simply forward.
     fn parse_ip(self, a: &mut Asm) -> &mut Asm {
         let (pass, at) = (self.exits.pass, ETHERNET);
         if self.writer.is_inet6() {
             a.set(R1, R2.u8(at)).shr(R1, 4).go_if(R1.not(6), pass).go_if(R2.u8(at + 7).le(1), pass);
-            // From ::/16, link-local and multicast addresses.
+            // Pass packets from ::/16, link-local and multicast addresses.
             a.set(R1, R2.u16(at + 8)).swap(R1, 16).go_if(R1.is(0), pass).go_if(R1.ge(0xfe80), pass);
             a.set(R7, R2.u8(at + 6)).set(R1, R2.u16(at + 4)).swap(R1, 16).add(R1, 40)
         } else {
@@ -159,7 +160,8 @@ impl Frames<'_> {
             a.set(R1, SKB_SEGMENT_BYTES);
             a.when(R1.not(0), |a| a.add(R1, R4).add(R1, i32::from(self.ip_bytes())).set(LARGEST, R1));
         } else {
-            // A checksum that a virtual card has left unfinished is the sum of the pseudo header; only tc can see that it is finished.
+            // If a virtual NIC left the checksum incomplete, the field holds the sum of the pseudo header. Only tc can ensure
+            // that it gets completed.
             a.set(R4, R1).add(R4, R7).swap(R4, 16);
             fold(a.each(0..2 * self.writer.words().len(), |a, n| a.add(R4, self.addresses().nth(n))))
                 .go_if(R4.is(R8), pass);

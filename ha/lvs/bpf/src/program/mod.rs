@@ -1,5 +1,5 @@
-//! Writes the program. One source gives three: for XDP, for tc, and the one by which the daemon works on the table, so that an entry is
-//! only ever made, changed and ended by the same instructions.
+//! Generates the programs. One source produces three: the XDP program, the tc program, and the control program through which the
+//! daemon changes the table. Entries are therefore always created, changed and ended by the same instructions.
 //!
 //! ```text
 //!   frames ───▶ find ──▶ next hop, size ──▶ advance ──▶ rewrite ──▶ redirect
@@ -9,8 +9,8 @@
 //!
 //! Only the control program ends entries; see [`crate::reclaim`].
 //!
-//! Functions find their [`Work`], or the [`Flow`] at its beginning, in R6. All stacks of a chain of calls share 512 bytes, and Linux 6.1
-//! takes keys and values for maps only from a stack.
+//! In a function, R6 points to its [`Work`], or to the [`Flow`] at the start of that struct. All stack frames in a call chain
+//! share 512 bytes, and Linux 6.1 accepts map keys and values only from the stack.
 
 mod begin;
 mod control;
@@ -29,22 +29,22 @@ use crate::layout::{Entry, Flow, Key, ServiceRow, Work, kind, word};
 use crate::maps::{BOARD, FAMILIES, Maps, entry_bytes, key_bytes, words};
 use crate::sys::{Kind, Map};
 
-/// In every function: the key of a row.
+/// The stack slot for a row's key, in every function.
 const INDEX: At<u32> = STACK.at(-4);
-/// Of a function.
+/// The context of a called function.
 const WORK: At<Work> = R6.to();
 const FLOW: At<Flow> = WORK.flow();
-/// Of the main function.
+/// The context of the main function, on its stack.
 const OWN: At<Work> = STACK.at(-8 - size_of::<Work>() as i16);
 
-/// The states of a connection whose handshake is not over.
+/// The states of a connection whose handshake has not completed.
 pub(crate) const OPENING: [State; 4] = [State::None, State::SynRecv, State::SynSent, State::SynAck];
 
 const TCP: u32 = 6;
 const UDP: u32 = 17;
 const ANY: u32 = 0;
 const IF_ABSENT: u32 = 1;
-/// How often something is tried that another processor may spoil.
+/// Maximum number of attempts for an operation that races with other processors.
 const RACES_MAX: usize = 4;
 
 macro_rules! functions {
@@ -62,7 +62,7 @@ macro_rules! functions {
 functions!(OfFamily: begin choose claim step tie insert link end abandon);
 functions!(OfAll: schedule turn probes probe locality first lc wlc sed nq fo ovf member crowded idle same shift options);
 
-/// Writes code for one family.
+/// Emits code for one address family.
 #[derive(Clone, Copy)]
 struct Writer<'a> {
     maps: &'a Maps,
@@ -71,7 +71,7 @@ struct Writer<'a> {
     all: OfAll,
 }
 
-/// `number` as a load of 16 bits finds it in a packet.
+/// `number` as a 16-bit load would read it from a packet.
 const fn be(number: u16) -> u16 {
     number.to_be()
 }
@@ -81,7 +81,7 @@ impl Writer<'_> {
         self.family == Family::Inet6
     }
 
-    /// Of an address.
+    /// The word indexes of an address.
     fn words(self) -> std::ops::Range<usize> {
         0..words(self.family)
     }
@@ -114,23 +114,23 @@ impl Writer<'_> {
         a.copy_first(to, from, entry_bytes(self.family))
     }
 
-    /// Lets `to` point to a part of [`BOARD`].
+    /// Points `to` at a field of [`BOARD`].
     fn board<T>(self, a: &mut Asm, to: Reg, part: At<T>) -> &mut Asm {
         a.inside(to, &self.maps.board.map, part.offset())
     }
 
-    /// Lets `to` point to the entry of `key`.
+    /// Points `to` at the entry for `key`.
     fn look_up(self, a: &mut Asm, key: At<Key>, to: Reg, missing: Label) -> &mut Asm {
         self.flows(a).point(R2, key).call(Helper::MapLookup).go_if(R0.is(0), missing).set(to, R0)
     }
 
-    /// Lets `to` point to the row of the server of an entry with `word`.
+    /// Points `to` at the server row of an entry with `word`.
     fn server(self, a: &mut Asm, of: impl Operand, to: Reg, missing: Label) -> &mut Asm {
         a.set(R1, of).and(R1, word::SLOT).shr(R1, word::SLOT_AT);
         row(a, &self.maps.servers.map, R1, to, missing)
     }
 
-    /// Lets `row_to` and `plan_to` point to those of a service, by its row plus 1.
+    /// Points `row_to` and `plan_to` at a service's row and plan. `number` is the row plus 1.
     fn service(
         self,
         a: &mut Asm,
@@ -145,7 +145,7 @@ impl Writer<'_> {
     }
 }
 
-/// Lets `to` point to the value of `index` in a map whose keys are numbers.
+/// Points `to` at the value for `index` in a map with integer keys.
 fn row<'a>(a: &'a mut Asm, map: &Map, index: impl Operand, to: Reg, missing: Label) -> &'a mut Asm {
     a.set(INDEX, index)
         .map(R1, map)
@@ -155,17 +155,17 @@ fn row<'a>(a: &'a mut Asm, map: &Map, index: impl Operand, to: Reg, missing: Lab
         .set(to, R0)
 }
 
-/// Runs `function` with one argument.
+/// Calls `function` with one argument.
 fn run<T>(a: &mut Asm, function: Label, first: At<T>) -> &mut Asm {
     a.point(R1, first).run(function)
 }
 
-/// Runs `function` with two.
+/// Calls `function` with two arguments.
 fn run_with<T, U>(a: &mut Asm, function: Label, first: At<T>, second: At<U>) -> &mut Asm {
     a.point(R2, second).point(R1, first).run(function)
 }
 
-/// `main`, and behind it each function before those that it calls.
+/// Emits `main`, followed by the functions, each before those that it calls.
 fn write(maps: &Maps, main: impl FnOnce(&mut Asm, [Writer<'_>; 2])) -> io::Result<Code> {
     let a = &mut Asm::new();
     let all = OfAll::new(a);

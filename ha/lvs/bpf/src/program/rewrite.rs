@@ -1,4 +1,4 @@
-//! What is changed in a frame, byte for byte as `lvs_packet` does it.
+//! Frame rewriting. The result is byte for byte the same as with `lvs_packet`.
 
 use lvs_model::TcpFlags;
 
@@ -11,24 +11,25 @@ use crate::asm::{Asm, At, Helper, Label, Operand, R0, R1, R2, R3, R4, R5, R6, R7
 use crate::layout::{Work, kind, way, word};
 use crate::sys::Kind;
 
-/// The TCP option that has the client's port and address.
+/// The TCP option that carries the client's port and address.
 const CLIENT_OPTION: u8 = 254;
 const TCP_BYTES: i16 = 20;
 const OPTION_WORDS: i16 = 10;
-/// The ways that the program can do, what they put between the two IP headers, and their BPF_F_ADJ_ROOM_ENCAP_L4_*.
+/// The tunnel types that the program supports, each with the number of bytes between the two IP headers and its
+/// BPF_F_ADJ_ROOM_ENCAP_L4_* flag.
 const TUNNELS: [(u8, i16, i32); 3] = [(way::IPIP, 0, 0), (way::GRE, 4, 8), (way::GUE, 12, 16)];
-/// Of each family: its header, and its BPF_F_ADJ_ROOM_ENCAP_L3_*.
+/// For each address family: its header size and its BPF_F_ADJ_ROOM_ENCAP_L3_* flag.
 const OUTER: [(i16, i32); 2] = [(20, 2), (40, 4)];
 const FIXED_GSO: i32 = 1;
 const ROOM_AT_MAC: i32 = 1;
 const PSEUDO_HEADER: i32 = 0x10;
 const KEEP_ZERO: i32 = 0x20;
 
-/// While a frame is translated: what is added to the sum of the pseudo header, and to that of the rest.
+/// During NAT, these registers accumulate the checksum deltas of the pseudo header and of the rest.
 const PSEUDO: Reg = R7;
 const REST: Reg = R9;
 
-/// `place = new`, and `sum` follows. Spoils R4.
+/// Sets `place = new` and adds the checksum delta to `sum`. Clobbers R4.
 fn replace<T>(a: &mut Asm, sum: Reg, place: At<T>, new: impl Operand) -> &mut Asm
 where
     At<T>: Operand,
@@ -37,7 +38,7 @@ where
     a.set(R4, new).set(place, R4).add(sum, R4)
 }
 
-/// R4 = `checksum` when `sum` is added to what it covers (RFC 1624 3).
+/// R4 = `checksum`, updated for the delta `sum` (RFC 1624 section 3).
 fn adjusted(a: &mut Asm, checksum: At<u16>, sum: Reg) -> &mut Asm {
     fold(a.set(R4, checksum).xor(R4, 0xffff).add(R4, sum)).xor(R4, 0xffff)
 }
@@ -47,7 +48,8 @@ fn is_udp(a: &mut Asm) -> crate::asm::Test {
     R1.is(UDP)
 }
 
-/// Says 1 where the options in the place of [`Work::scan`] are broken, or have [`CLIENT_OPTION`]. Their length stands behind them.
+/// Emits a function that returns 1 if the TCP options are malformed or contain [`CLIENT_OPTION`]. The options are stored in
+/// [`Work::scan`], followed by their length.
 pub(super) fn write_options(a: &mut Asm, label: Label) {
     const BYTES: usize = 4 * OPTION_WORDS as usize;
     let (length, at): (At<u32>, At<u32>) = (WORK.scan().part(BYTES), WORK.scan().part(BYTES + 4));
@@ -68,13 +70,13 @@ pub(super) fn write_options(a: &mut Asm, label: Label) {
 }
 
 impl Frames<'_> {
-    /// Of [`CLIENT_OPTION`].
+    /// The size of [`CLIENT_OPTION`].
     fn option_bytes(self) -> i16 {
         4 + 4 * self.writer.words().len() as i16
     }
 
-    /// Under full NAT: passes a segment that has the client's own option, and lets one of the handshake grow for ours. Its options are
-    /// then in the place of [`Work::scan`]. R9 has the connection's word.
+    /// For full NAT: passes a segment in which the client sent the option itself, and grows a handshake segment to fit our
+    /// option. Leaves the segment's options in [`Work::scan`]. R9 holds the connection's word.
     pub fn make_room_for_client(self, a: &mut Asm) -> &mut Asm {
         let (pass, options, grown) =
             (self.exits.pass, self.transport() + TCP_BYTES, i32::from(self.option_bytes()));
@@ -90,7 +92,7 @@ impl Frames<'_> {
             a.set(R1, R9).and(R1, word::STATE).set(R2, opening).shr(R2, R1).go_if(R2.lacks(1), without);
             a.go_if(OWN.flags().has(TcpFlags::RST | TcpFlags::FIN), without);
             a.set(R1, HEADER_BYTES).go_if(R1.gt(60 - grown), without);
-            // Data would have to move.
+            // The payload would have to be moved.
             a.add(R1, i32::from(self.ip_bytes())).go_if(R1.not(OWN.bytes()), pass);
             a.add(R1, grown).go_if(R1.gt(MTU), without).add(R1, i32::from(ETHERNET));
             if self.hook == Kind::Xdp {
@@ -103,7 +105,7 @@ impl Frames<'_> {
         })
     }
 
-    /// Lets the frame grow for a tunnel.
+    /// Grows the frame to fit the tunnel headers.
     pub fn make_room_around(self, a: &mut Asm) -> &mut Asm {
         let (pass, way) = (self.exits.pass, OWN.flow().entry().way());
         a.go_if(way.gt(way::GUE), pass).go_if(SERVER.source().is(0), pass);
@@ -122,7 +124,7 @@ impl Frames<'_> {
         a.set32(R0, R0).go_if(R0.not(0), pass)
     }
 
-    /// Makes it what leaves. R8 points to the server.
+    /// Rewrites the frame for transmission. R8 points to the server.
     pub fn rewrite(self, a: &mut Asm) -> &mut Asm {
         let (drop, way) = (self.exits.drop, OWN.flow().entry().way());
         self.reach(a, self.transport() + 8, drop).copy(R2.to(), HOP.mac()).copy(R2.at(6), OUT.mac());
@@ -139,7 +141,7 @@ impl Frames<'_> {
         })
     }
 
-    /// Lowers the TTL of the header at `at`, whose checksum also follows [`PSEUDO`].
+    /// Decrements the TTL of the header at `at`. The header checksum is also adjusted by [`PSEUDO`].
     fn count_hop(self, a: &mut Asm, at: i16) -> &mut Asm {
         if self.writer.is_inet6() {
             return a.sub(R2.u8(at + 7), 1);
@@ -148,7 +150,7 @@ impl Frames<'_> {
         adjusted(a, R2.u16(at + 10), R1).set(R2.u16(at + 10), R4)
     }
 
-    /// Gives the source (0) or the destination (1) another address and port.
+    /// Replaces the address and port of the source (`end` = 0) or the destination (`end` = 1).
     fn replace_end(self, a: &mut Asm, end: usize, address: At<[u32; 4]>, port: impl Operand) -> &mut Asm {
         let words = self.writer.words();
         a.each(words.clone(), |a, n| {
@@ -177,7 +179,7 @@ impl Frames<'_> {
         self.count_hop(a, ETHERNET);
         let (test, udp, tcp) = (is_udp(a), self.transport() + 6, self.transport() + 16);
         if self.hook == Kind::Tc {
-            // Only the kernel knows whether the checksum is finished.
+            // Only the kernel knows whether the checksum is complete.
             a.set(R8, i32::from(tcp)).when(test, |a| a.set(R8, i32::from(udp)));
             return a.each([(PSEUDO, PSEUDO_HEADER), (REST, 0)], |a, (sum, flags)| {
                 fold(a.set(R4, sum)).set(R5, flags).when(R8.is(i32::from(udp)), |a| a.or(R5, KEEP_ZERO));
@@ -195,7 +197,7 @@ impl Frames<'_> {
         )
     }
 
-    /// Writes [`CLIENT_OPTION`], and the segment's own options behind it.
+    /// Writes [`CLIENT_OPTION`], followed by the segment's own options.
     fn tell_client(self, a: &mut Asm) -> &mut Asm {
         let (key, drop, bytes) = (OWN.flow().key(), self.exits.drop, self.option_bytes());
         let (at, length) =
@@ -216,7 +218,7 @@ impl Frames<'_> {
         })
     }
 
-    /// Writes the headers of a tunnel into the room before the packet.
+    /// Writes the tunnel headers into the space before the packet.
     fn wrap(self, a: &mut Asm, is_inet6: bool, way: u8, between: i16) -> &mut Asm {
         let (at, is_inner6) = (ETHERNET, self.writer.is_inet6());
         let behind = at + OUTER[usize::from(is_inet6)].0;
@@ -226,7 +228,7 @@ impl Frames<'_> {
         a.only(!is_inet6, |a| a.call(Helper::Random).set(R9, R0));
         self.count_hop(self.reach(a, inner + self.ip_bytes(), self.exits.drop), inner);
         a.set(R2.u16(12), be(ETHER_TYPES[usize::from(is_inet6)]));
-        // R1: its class. RFC 3168 9.1.1: congestion that was met before is not told twice.
+        // R1: the traffic class. Per RFC 3168 9.1.1, an earlier congestion mark is not copied to the outer header.
         if is_inner6 {
             a.set(R1, R2.u16(inner)).swap(R1, 16).shr(R1, 4).and(R1, 0xff)
         } else {

@@ -1,7 +1,7 @@
-//! The schedulers, each as `lvs_table` has it. They leave their choice in [`Scan::best`].
+//! The schedulers, each equivalent to its counterpart in `lvs_table`. They store their choice in [`Scan::best`].
 //!
-//! A loop over servers is a function for some of them that is called until it has seen all: the verifier walks through each turn of a
-//! loop, and through a function once.
+//! A loop over servers is written as a function that handles a few servers and is called until it has seen them all. The verifier
+//! checks every iteration of a loop, but checks a function only once.
 
 use lvs_model::{SERVERS_MAX, Scheduler};
 use lvs_table::{BUCKETS, GOLDEN, MH_BUCKETS, MH_KEY};
@@ -15,19 +15,20 @@ use crate::layout::{
 const SCAN: At<Scan> = WORK.scan();
 const PLAN: At<Plan> = R7.to();
 const LIST: At<List> = R7.to();
-/// Of one call.
+/// Number of servers, or probes, per call.
 const SERVERS_EACH: usize = 16;
 const PROBES_EACH: usize = 64;
-/// What a function says that need not be called again.
+/// Returned by a function that need not be called again.
 const OVER: u32 = 1;
 
-/// In the body of a scan: the server, its weight, and its active and other connections. [`super::INDEX`] is its row, R8 its place.
+/// In the body of a scan: the server, its weight, and its active and inactive connections. [`super::INDEX`] holds its row and R8
+/// its list index.
 const SERVER: At<ServerRow> = R1.to();
 const WEIGHT: Reg = R2;
 const ACTIVE: Reg = R3;
 const INACTIVE: Reg = R4;
 
-/// Calls a scan for all of `list` from [`Scan::place`] on. Spoils R9.
+/// Runs a scan over `list`, starting at [`Scan::place`]. Clobbers R9.
 fn scan_on(a: &mut Asm, function: Label, list: At<List>) -> &mut Asm {
     a.set(SCAN.best(), NOBODY);
     a.times(R9, SERVERS_MAX / SERVERS_EACH, |a, end| {
@@ -39,12 +40,12 @@ fn scan(a: &mut Asm, function: Label, list: At<List>) -> &mut Asm {
     scan_on(a.set(SCAN.place(), 0), function, list)
 }
 
-/// Lets `to` point so far behind the beginning of a list as makes its first slot the one at `place`, which is below [`SERVERS_MAX`].
+/// Points `to` at `list`, shifted so that its first slot is the slot at index `place`. The index must be below [`SERVERS_MAX`].
 fn shifted(a: &mut Asm, to: Reg, list: At<List>, place: Reg) -> &mut Asm {
     a.point(to, list).add(to, place).add(to, place)
 }
 
-/// The server of a scan is the best so far, with the load in [`ACTIVE`].
+/// Records the scan's current server as the best so far, with the load in [`ACTIVE`].
 fn take(a: &mut Asm) -> &mut Asm {
     a.set(SCAN.best(), super::INDEX)
         .set(SCAN.best_place(), R8)
@@ -52,7 +53,7 @@ fn take(a: &mut Asm) -> &mut Asm {
         .set(SCAN.weight(), WEIGHT)
 }
 
-/// Takes it unless `is_worse` holds of its load and the best one's, each for its weight.
+/// Takes the current server unless `is_worse` holds for its load and the best server's load, each relative to its weight.
 fn compare(a: &mut Asm, next: Label, is_worse: fn(Reg, Reg) -> crate::asm::Test) -> &mut Asm {
     a.when(SCAN.best().not(NOBODY), |a| {
         a.set(R4, SCAN.weight())
@@ -72,7 +73,7 @@ fn rotate(a: &mut Asm, register: Reg, bits: u32) -> &mut Asm {
     a.set(R0, register).shl(register, bits).shr(R0, 64 - bits).or(register, R0)
 }
 
-/// R1 = SipHash-1-3 of the 32 bits in R5, under the key of mh.
+/// R1 = SipHash-1-3 of the 32 bits in R5, with the key that mh uses.
 fn siphash(a: &mut Asm) -> &mut Asm {
     let [v0, v1, v2, v3] = [R1, R2, R3, R4];
     let round = |a: &mut Asm| {
@@ -93,7 +94,7 @@ fn siphash(a: &mut Asm) -> &mut Asm {
 }
 
 impl Writer<'_> {
-    /// Gives the schedulers, which know no families, what they hash; R7 points to the plan.
+    /// Computes the hash input for the schedulers, which are independent of the address family. R7 points to the plan.
     pub(super) fn prepare_scan(self, a: &mut Asm) -> &mut Asm {
         let key = FLOW.key();
         let fold = |a: &mut Asm, address: At<[u32; 4]>| {
@@ -125,7 +126,8 @@ impl Writer<'_> {
         self.write_scans(a);
     }
 
-    /// A function that runs `body` for servers of the service that have a weight, and are not overloaded, unless it looks for the most loaded.
+    /// Emits a function that runs `body` for the service's servers that have a nonzero weight. It skips overloaded servers,
+    /// except in the scan for the most loaded server.
     fn write_scan(
         self,
         a: &mut Asm,
@@ -166,7 +168,7 @@ impl Writer<'_> {
         self.write_scan(a, "ovf", all.ovf, |a, next| {
             compare(a.go_if(ACTIVE.gt(WEIGHT), next).set(ACTIVE, 1), next, Reg::ge)
         });
-        // In a set the newer one wins, and stands behind.
+        // In a set, the newer server wins a tie, and comes later in the list.
         self.write_scan(a, "member", all.member, |a, next| compare(overhead(a), next, Reg::gt));
         self.write_scan(a, "crowded", all.crowded, |a, next| compare(overhead(a), next, Reg::lt));
         self.write_scan(a, "idle", all.idle, |a, next| {
@@ -207,7 +209,7 @@ impl Writer<'_> {
                 a.go_if(PLAN.buckets().is(0), done).set(SCAN.level(), 0);
                 run_with(a, all.probe, WORK, PLAN).go_if(SCAN.best().not(NOBODY), done);
                 a.go_if(PLAN.scheduler().is(Dh as u8), done).go_if(PLAN.flags().lacks(plan::FALLBACK), done);
-                // Where all are down, no client is worth thousands of hashes.
+                // If all servers are down, avoid computing thousands of hashes per client.
                 scan(a, all.first, PLAN.list()).go_if(SCAN.best().is(NOBODY), done);
                 a.set(SCAN.best(), NOBODY).set(SCAN.place(), 0).set(SCAN.first_bucket(), SCAN.bucket());
                 a.times(R9, ORDER / PROBES_EACH, |a, end| {
@@ -218,7 +220,7 @@ impl Writer<'_> {
         a.exit(0)
     }
 
-    /// Takes the server in the client's bucket for the offset in [`Scan::level`], if it takes connections.
+    /// Takes the server in the client's bucket for the offset in [`Scan::level`], if that server accepts connections.
     fn probe(self, a: &mut Asm) -> &mut Asm {
         a.set(R5, SCAN.hashed()).either(
             PLAN.scheduler().is(Scheduler::Mh as u8),
@@ -238,7 +240,7 @@ impl Writer<'_> {
         .exit(0)
     }
 
-    /// rr and wrr. Says [`OVER`] unless another processor has moved the cursor meanwhile.
+    /// Implements rr and wrr. Returns [`OVER`] unless another processor moved the cursor concurrently.
     fn turn(self, a: &mut Asm) -> &mut Asm {
         const OLD: At<u64> = STACK.at(-16);
         let (service, all, level, over): (At<ServiceRow>, _, _, _) =
@@ -267,13 +269,13 @@ impl Writer<'_> {
         a.place(over).exit(OVER)
     }
 
-    /// Takes the server at [`Scan::place`] out of `set`.
+    /// Removes the server at [`Scan::place`] from `set`.
     fn leave_set(self, a: &mut Asm, set: At<Set>) -> &mut Asm {
         a.set(R1, set.list().count()).when(R1.not(0), |a| a.sub(R1, 1).set(set.list().count(), R1));
         scan_on(a, self.all.shift, set.list()).set(set.changed(), FLOW.now())
     }
 
-    /// Leaves the function with the least loaded of the servers that `set` has, unless it should share its work.
+    /// Returns from the function with the least loaded server in `set`, unless that server should share its load.
     fn ask_set(self, a: &mut Asm, set: At<Set>) -> &mut Asm {
         let (all, chosen, is_real) = (self.all, SCAN.bucket(), WORK.request().not(request::PREDICT));
         a.when(is_real, |a| a.set(set.used(), FLOW.now()));
@@ -293,7 +295,8 @@ impl Writer<'_> {
         })
     }
 
-    /// lblc and lblcr. Processors that change one set at once may lose a server of it, which is then chosen again.
+    /// Implements lblc and lblcr. Processors that change a set concurrently may drop one of its servers, which is then chosen
+    /// again.
     fn locality(self, a: &mut Asm) -> &mut Asm {
         const PLACE: At<Place> = STACK.at(-32);
         let (set, all, chosen, done): (At<Set>, _, _, _) = (R8.to(), self.all, SCAN.level(), a.label());
