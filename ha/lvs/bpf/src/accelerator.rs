@@ -1,4 +1,4 @@
-//! The plane.
+//! The `Plane` implementation that keeps its table in BPF maps.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -55,7 +55,7 @@ pub(crate) mod kind {
     pub const INET6: u32 = 1 << 10;
 }
 
-/// [`Entry::way`]: those that translate come first, those that only the daemon can do last.
+/// Forwarding methods for `Entry::way`. The NAT methods come first, and the methods that only the daemon implements come last.
 pub(crate) mod way {
     pub const NAT: u8 = 0;
     pub const FULL_NAT: u8 = 1;

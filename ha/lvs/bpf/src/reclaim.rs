@@ -64,7 +64,7 @@ mod tests {
         let is_reclaiming = || board.words()[BOARD.is_reclaiming().offset() / 8].load(Ordering::Acquire) != 0;
         let runs = &readers.words()[0];
         let daemon = std::thread::spawn(move || {
-            // A program begins to run during the deletion.
+            // A program starts running during the deletion.
             let delete = || Ok(maps.readers.word(0, READERS.runs()).fetch_add(1, Ordering::SeqCst));
             maps.reclaim(delete)
         });

@@ -1,7 +1,8 @@
-//! The machine's routes towards clients, as one table of prefixes.
+//! The host's routes to clients, as a single prefix table.
 //!
-//! The kernel's own lookup is for programs under the GPL, and the hop that a client's packet came from can be forged and need not be
-//! the way back. So the program has a copy. Whatever a copy cannot say is left to the kernel: those packets come to the daemon.
+//! The program needs a copy of the routes for two reasons. The kernel's route lookup is available only to GPL programs, and the
+//! previous hop of a client's packet can be forged and need not be the return path. Any route that the copy cannot express is
+//! left to the kernel, and those packets reach the daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,13 +12,13 @@ use interfaces::{bits, ip_of};
 use lvs_model::Family;
 use netlink::{Fields, Message, Socket};
 
-/// Of a family.
+/// Maximum number of routes per address family.
 pub(crate) const ROUTES_MAX: usize = 16_384;
 
-/// struct rtmsg, struct fib_rule_hdr; struct rtnexthop
+/// Sizes of `struct rtmsg` and `struct fib_rule_hdr`, and of `struct rtnexthop`.
 const HEADER_BYTES: usize = 12;
 const HOP_BYTES: usize = 8;
-/// Of routes and of rules.
+/// Attributes common to routes and rules.
 const DST: u16 = 1;
 const SRC: u16 = 2;
 const TABLE: u16 = 15;
@@ -29,10 +30,10 @@ const RTA_MULTIPATH: u16 = 9;
 const RTA_VIA: u16 = 18;
 const RTA_ENCAP: u16 = 22;
 const RTAX_MTU: u16 = 2;
-/// RTNH_F_DEAD; that or RTNH_F_LINKDOWN
+/// RTNH_F_DEAD, and RTNH_F_DEAD | RTNH_F_LINKDOWN.
 const DEAD: u32 = 1;
 const DOWN: u8 = 1 | 16;
-/// A rule with one of these is not for a forwarded packet: FRA_OIFNAME, FRA_L3MDEV, FRA_UID_RANGE.
+/// A rule with any of these attributes does not apply to forwarded packets: FRA_OIFNAME, FRA_L3MDEV, FRA_UID_RANGE.
 const OTHERS: [u16; 3] = [17, 19, 20];
 const FRA_FWMARK: u16 = 10;
 const FIB_RULE_INVERT: u32 = 2;
@@ -41,10 +42,10 @@ const MAIN: u32 = 254;
 const LOCAL: u32 = 255;
 const DEFAULT: u32 = 253;
 
-/// An address, and how many of its bits count.
+/// An address and a prefix length.
 pub(crate) type Prefix = (IpAddr, u8);
 
-/// Where a route leads.
+/// The next hop of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Next {
     pub link: u32,
@@ -52,14 +53,14 @@ pub(crate) struct Next {
     pub mtu: Option<u32>,
 }
 
-/// The routes of a family; None where only the kernel knows.
+/// The routes of one address family. `None` marks a prefix that only the kernel can route.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     pub all: BTreeMap<Prefix, Option<Next>>,
     lengths: BTreeSet<u8>,
-    /// Why the kernel routes all replies.
+    /// Why all replies are left to the kernel to route.
     pub problem: Option<String>,
-    /// They are too many to be read often.
+    /// There are too many routes to read them often.
     pub is_large: bool,
 }
 
@@ -97,7 +98,7 @@ impl Item<'_> {
         self.header.last_chunk().copied().map_or(0, u32::from_ne_bytes)
     }
 
-    /// Of several hops the first that is up: any of them is right.
+    /// Returns the next hop. For a multipath route, this is the first hop that is up, because any hop is valid.
     fn next(&self) -> Option<Next> {
         let (mut link, mut fields) = (self.fields.u32(RTA_OIF), self.fields);
         let mut hops = self.fields.get(RTA_MULTIPATH).unwrap_or_default();
@@ -119,7 +120,7 @@ impl Item<'_> {
         (is_plain && fields.get(RTA_ENCAP).is_none()).then_some(next)
     }
 
-    /// Whether this rule may take a reply from one of `sources` elsewhere than the usual ones do.
+    /// Whether this rule may route a reply from one of `sources` differently than the default rules.
     fn matters(&self, sources: &BTreeSet<IpAddr>) -> bool {
         let is_usual = self.header[7] == FR_ACT_TO_TBL && [LOCAL, MAIN, DEFAULT].contains(&self.table);
         let is_for_others = OTHERS.iter().any(|kind| self.fields.get(*kind).is_some())
@@ -134,13 +135,13 @@ fn number(family: Family) -> u8 {
 }
 
 impl Routes {
-    /// Those for replies from `sources`; an unspecified one stands for any.
+    /// Reads the routes for replies from `sources`. An unspecified address matches any source.
     pub fn read(socket: &Socket, family: Family, sources: &BTreeSet<IpAddr>) -> io::Result<Routes> {
         let mut header = [0; HEADER_BYTES];
         header[0] = number(family);
         let messages = socket.dump(libc::RTM_GETROUTE, &header)?;
         let mut routes: Vec<Item> = messages.iter().filter_map(|message| Item::of(message, family)).collect();
-        // What routers on the way have said of single destinations comes and goes with any ICMP message.
+        // Skip cached per-destination routes learned from routers, because any ICMP message can change them.
         routes.retain(|route| route.flags() & libc::RTM_F_CLONED == 0);
         if routes.len() > ROUTES_MAX {
             let problem = format!("there are {} routes, more than {ROUTES_MAX}", routes.len());
@@ -175,7 +176,7 @@ impl Routes {
         Ok(found)
     }
 
-    /// Leaves all of `prefix` to the kernel.
+    /// Leaves all routing within `prefix` to the kernel.
     fn leave(&mut self, prefix: Prefix) {
         let within = self.all.range_mut(prefix..).take_while(|(inner, _)| covers(prefix, **inner));
         within.for_each(|(_, next)| *next = None);
@@ -185,7 +186,7 @@ impl Routes {
         }
     }
 
-    /// That of the longest prefix.
+    /// Returns the next hop of the longest matching prefix.
     pub fn to(&self, ip: IpAddr) -> Option<Next> {
         *self.lengths.iter().rev().find_map(|length| self.all.get(&cut(ip, *length)))?
     }

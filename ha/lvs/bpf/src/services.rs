@@ -1,4 +1,5 @@
-//! Services and their servers. All that is known of them stands in the maps, for the next daemon; here is only how to find it.
+//! Services and their servers. All their state is in the maps, so that the next daemon can take over. This module keeps only an
+//! index.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -18,30 +19,30 @@ use crate::layout::{Name, Plan, SLOTS, ServerRow, ServiceRow};
 use crate::maps::{BOARD, FAMILIES, Maps, OLD_PLANS_MAX, SERVER, SERVICE, padded};
 use crate::values::{self, address, family, ip};
 
-/// No run of a program takes so long.
+/// Longer than any run of a program.
 const GRACE: Duration = Duration::from_millis(200);
 
-/// What a server is known by.
+/// Identifies a server: its service and its address.
 pub(crate) type Whose = (ServiceKey, SocketAddr);
 
 #[derive(Clone)]
 pub(crate) struct Virtual {
     pub service: Service,
     pub row: usize,
-    /// The rows of its servers, the newest first.
+    /// The rows of the service's servers, newest first.
     pub list: Vec<usize>,
 }
 
 #[derive(Default)]
 pub(crate) struct Services {
     pub all: BTreeMap<ServiceKey, Virtual>,
-    /// The longest unused first: a program may still think of the last service in a row.
+    /// Least recently used first, because a running program may still refer to a row's previous service.
     free_rows: VecDeque<usize>,
-    /// By row. A removed server keeps its row until there is no other.
+    /// Indexed by row. A removed server keeps its row until no other row is free.
     pub servers: Vec<Whose>,
     pub slots: BTreeMap<Whose, usize>,
     free_slots: Vec<usize>,
-    /// There was none at the last search, which is not repeated for each connection that is told.
+    /// The last search found no free row. This avoids repeating the search for each connection received from a peer.
     has_no_slots: bool,
     /// Whether there ever was a server for clients of each family.
     pub had: [bool; 2],
@@ -52,12 +53,12 @@ fn refusal(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, why)
 }
 
-/// A number that was not given before, and whose last 32 bits are not 0.
+/// Returns a unique number whose low 32 bits are nonzero.
 fn serial(maps: &Maps) -> u64 {
     maps.board.word(0, BOARD.plans()).fetch_add(2, AcqRel) | 1
 }
 
-/// Of all stripes.
+/// Sums a server's counters over all stripes.
 fn counted(maps: &Maps, slot: usize) -> Counters {
     let stripes = (0..maps.stripes).map(|stripe| maps.tallies.get(stripe * SLOTS + slot).into());
     stripes.fold(Counters::default(), |sum, stripe| sum.zip(stripe, u64::wrapping_add))
@@ -67,7 +68,7 @@ fn zero_server(maps: &Maps, slot: usize) {
     maps.servers.put(slot, SERVER.zeroed(), &counted(maps, slot).into());
 }
 
-/// Whether no entry leads to it.
+/// Whether no entry refers to the server.
 pub(crate) fn is_idle(maps: &Maps, slot: usize) -> bool {
     maps.servers.load(slot, SERVER.load()) == 0 && maps.servers.load(slot, SERVER.templates()) == 0
 }
@@ -95,7 +96,7 @@ impl ServerRow {
         ServerFigures {
             server: Server { address: self.whose().1, forward, weight, upper, lower },
             active: (self.load >> 32) as u32,
-            // For a moment it is below 0 where a connection ends while its state changes.
+            // The count is briefly negative if a connection ends while its state changes.
             inactive: (self.load as i32).max(0) as u32,
             templates: self.templates as u32,
             is_overloaded: self.is_overloaded != 0,
@@ -108,7 +109,7 @@ pub(crate) fn figures(maps: &Maps, slot: usize) -> ServerFigures {
     maps.servers.get(slot).figures(counted(maps, slot))
 }
 
-/// Says anew whether it is overloaded.
+/// Recomputes whether the server is overloaded.
 pub(crate) fn weigh(maps: &Maps, slot: usize) {
     let now = maps.servers.get(slot).figures(Counters::default());
     let is_overloaded = lvs_table::is_overloaded(&now.server, now.is_overloaded, now.active + now.inactive);
@@ -141,7 +142,8 @@ impl Virtual {
         plan
     }
 
-    /// After any change of the servers; `passed` says how many of them rr has behind it now.
+    /// Adjusts the cursor after any change to the servers. `passed` maps the old number of servers that rr has passed to the new
+    /// number.
     fn move_cursor(&self, maps: &Maps, passed: impl Fn(usize) -> usize) {
         let weights = self.weights(maps);
         let _ = maps.services.word(self.row, SERVICE.cursor()).fetch_update(AcqRel, Acquire, |cursor| {
@@ -154,7 +156,7 @@ impl Virtual {
         });
     }
 
-    /// A server's counters stay in those of the service when it goes, and are not added again when it comes back.
+    /// Keeps a removed server's counters in the service's totals, and avoids adding them twice if the server returns.
     fn carry(&self, maps: &Maps, slot: usize, with: fn(u64, u64) -> u64) {
         let carried =
             Counters::from(maps.services.get(self.row).carried).zip(figures(maps, slot).counters, with);
@@ -176,7 +178,7 @@ impl Virtual {
 }
 
 impl Services {
-    /// Those in `maps`. What a daemon left half done when it died is undone.
+    /// Reads the services from `maps`, and undoes any change that a daemon left incomplete when it died.
     pub fn find(maps: &Maps) -> io::Result<Services> {
         let mut found = Services::default();
         for row in (0..SLOTS).map(|slot| maps.servers.get(slot)).take_while(|row| row.is_taken != 0) {
@@ -211,7 +213,7 @@ impl Services {
         self.all.get(key).ok_or_else(|| refusal(format!("there is no service {key}")))
     }
 
-    /// Where replies to clients of `family` come from; an unspecified address stands for any.
+    /// Returns the source addresses of replies to clients of `family`. An unspecified address matches any source.
     pub fn addresses(&self, family: Family) -> BTreeSet<IpAddr> {
         let address = |key: &ServiceKey| match key {
             ServiceKey::Port { address, .. } => address.ip(),
@@ -228,7 +230,7 @@ impl Services {
         }
     }
 
-    /// Deletes the plans that no program reads any more.
+    /// Deletes the plans that no program can still be reading.
     pub fn tend(&mut self, maps: &Maps) -> io::Result<()> {
         self.has_no_slots = false;
         let is_full = self.old_plans.len() >= OLD_PLANS_MAX;
@@ -248,7 +250,7 @@ impl Services {
         self.old_plans.extend((old != 0).then(|| (old, Instant::now())));
     }
 
-    /// From now on packets see `own`, all at once.
+    /// Atomically makes `own` visible to packets.
     fn publish(&mut self, maps: &Maps, own: &Virtual) -> io::Result<()> {
         self.tend(maps)?;
         let key = serial(maps) as u32;
@@ -302,7 +304,7 @@ impl Services {
         self.free_rows.push_back(own.row);
     }
 
-    /// Says which servers it had.
+    /// Returns the rows of the removed service's servers.
     pub fn remove_service(&mut self, maps: &Maps, key: &ServiceKey) -> io::Result<Vec<usize>> {
         let Some(own) = self.all.get(key).cloned() else { return Ok(Vec::new()) };
         maps.reclaim(|| maps.names.delete(Name::of(key).as_bytes()))?;
@@ -313,7 +315,7 @@ impl Services {
         Ok(own.list)
     }
 
-    /// The row of a server, which may be a removed one; none where all are taken.
+    /// Finds or allocates the row of a server, which may be a removed server. Returns `None` if all rows are in use.
     pub fn slot(&mut self, maps: &Maps, whose: Whose) -> Option<usize> {
         let is_unused = |slot: &usize| is_removed(maps, *slot) && is_idle(maps, *slot);
         if let Some(slot) = self.slots.get(&whose).copied() {
@@ -352,7 +354,7 @@ impl Services {
         Some(slot)
     }
 
-    /// `prepare` is given its row before any packet comes there.
+    /// `prepare` is called with the server's row before any packet can use it.
     pub fn set_server(
         &mut self,
         maps: &Maps,
@@ -405,7 +407,7 @@ impl Services {
         Ok(())
     }
 
-    /// Says its row, if it was there.
+    /// Returns the server's row, if the server existed.
     pub fn remove_server(&mut self, maps: &Maps, whose: Whose) -> io::Result<Option<usize>> {
         let Some((mut own, &slot)) = self.all.get(&whose.0).cloned().zip(self.slots.get(&whose)) else {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! bpf(2), and the other calls for which there is no safe way.
+//! Wrappers for bpf(2) and the other system calls that have no safe API.
 
 #![allow(unsafe_code)]
 
@@ -27,15 +27,15 @@ const BTF_LOAD: u32 = 18;
 const MAP_LOOKUP_BATCH: u32 = 24;
 const PROG_BIND_MAP: u32 = 35;
 
-/// A kernel's limit for one program.
+/// The kernel's limit on maps per program.
 const MAPS_MAX: usize = 64;
 const LOG_BYTES: usize = 16 << 20;
-/// So many of the verifier's last lines go into an error.
+/// Number of lines from the end of the verifier's log that are included in an error.
 const LOG_LINES: usize = 30;
-/// The verifier gives up when a signal comes.
+/// Maximum number of load attempts. The verifier aborts when a signal arrives.
 const LOADS_MAX: usize = 5;
 
-/// `union bpf_attr`, or what the kernel tells of an object: fields at their offsets, and zeros.
+/// A `union bpf_attr` or an object's info struct: a zeroed buffer with fields at their offsets.
 struct Attr([u64; 16]);
 
 impl Attr {
@@ -66,33 +66,33 @@ impl Attr {
 
     /// # Safety
     ///
-    /// Each pointer in it leads to as much memory as `command` reads or writes there.
+    /// Each pointer in the attributes must be valid for as much memory as `command` reads or writes through it.
     unsafe fn call(&mut self, command: u32) -> io::Result<i32> {
-        // SAFETY: the attributes are there with this size; the caller answers for what they point to.
+        // SAFETY: the attributes are valid for this size, and the caller guarantees the pointers in them.
         let done = unsafe { libc::syscall(libc::SYS_bpf, command, self.0.as_mut_ptr(), size_of::<Attr>()) };
         if done < 0 { Err(io::Error::last_os_error()) } else { Ok(done as i32) }
     }
 
     /// # Safety
     ///
-    /// As [`Self::call`], and `command` answers with a new descriptor.
+    /// As for [`Self::call`]. In addition, `command` must return a new file descriptor.
     unsafe fn open(&mut self, command: u32) -> io::Result<OwnedFd> {
-        // SAFETY: the caller's word; nobody else has the descriptor.
+        // SAFETY: guaranteed by the caller, and the new descriptor has no other owner.
         unsafe { self.call(command).map(|fd| OwnedFd::from_raw_fd(fd)) }
     }
 
     /// # Safety
     ///
-    /// As [`Self::call`], for the pointers in `self`, which is the information to be filled in.
+    /// As for [`Self::call`], for the pointers in `self`, which is the info struct to fill in.
     unsafe fn about(mut self, fd: &OwnedFd) -> io::Result<Attr> {
         let attr = Attr::new().with(0, &fd.as_raw_fd()).with(4, &(size_of::<Attr>() as u32));
-        // SAFETY: `self` has the size that is said.
+        // SAFETY: `self` has the declared size.
         unsafe { attr.pointer(8, self.0.as_mut_ptr()).call(OBJ_GET_INFO_BY_FD)? };
         Ok(self)
     }
 }
 
-/// False for the error that `expected` is.
+/// Maps success to `true` and the error number `expected` to `false`.
 fn unless(expected: i32, done: io::Result<i32>) -> io::Result<bool> {
     match done {
         Err(e) if e.raw_os_error() == Some(expected) => Ok(false),
@@ -100,39 +100,39 @@ fn unless(expected: i32, done: io::Result<i32>) -> io::Result<bool> {
     }
 }
 
-/// What a map is.
+/// The definition of a map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shape {
-    /// Fifteen characters at most.
+    /// The map's name, at most 15 characters.
     pub name: String,
     /// `BPF_MAP_TYPE_*`
     pub kind: u32,
-    /// Of a key.
+    /// The size of a key.
     pub key_bytes: u32,
-    /// Of a value.
+    /// The size of a value.
     pub value_bytes: u32,
-    /// At most.
+    /// The maximum number of entries.
     pub entries: u32,
     /// `BPF_F_*`
     pub flags: u32,
 }
 
 impl Shape {
-    /// A kind.
+    /// `BPF_MAP_TYPE_HASH`
     pub const HASH: u32 = 1;
-    /// A kind.
+    /// `BPF_MAP_TYPE_ARRAY`
     pub const ARRAY: u32 = 2;
-    /// A kind.
+    /// `BPF_MAP_TYPE_LPM_TRIE`
     pub const TRIE: u32 = 11;
-    /// A kind.
+    /// `BPF_MAP_TYPE_RINGBUF`
     pub const RING: u32 = 27;
-    /// A flag: entries take memory when they are made.
+    /// Flag: memory for an entry is allocated on insertion.
     pub const NO_PREALLOC: u32 = 1;
-    /// A flag: see [`Map::share`].
+    /// Flag: the map can be memory-mapped with [`Map::share`].
     pub const MMAPABLE: u32 = 1 << 10;
 }
 
-/// A map of the kernel.
+/// A BPF map in the kernel.
 #[derive(Debug)]
 pub struct Map {
     fd: OwnedFd,
@@ -140,7 +140,7 @@ pub struct Map {
 }
 
 impl Map {
-    /// A new one.
+    /// Creates a map.
     pub fn create(shape: Shape) -> io::Result<Map> {
         let numbers = [shape.kind, shape.key_bytes, shape.value_bytes, shape.entries, shape.flags];
         // SAFETY: no pointers.
@@ -148,7 +148,7 @@ impl Map {
         Ok(Map { fd, shape })
     }
 
-    /// One that is there.
+    /// Opens an existing map by its ID.
     pub fn by_id(id: u32) -> io::Result<Map> {
         // SAFETY: no pointers.
         let fd = unsafe { Attr::new().with(0, &id).open(MAP_GET_FD_BY_ID)? };
@@ -158,17 +158,18 @@ impl Map {
         Ok(Map { fd, shape: Shape { name: info.text(24), kind, key_bytes, value_bytes, entries, flags } })
     }
 
-    /// What it is.
+    /// The map's definition.
     pub fn shape(&self) -> &Shape {
         &self.shape
     }
 
-    /// For a program's instructions.
+    /// The file descriptor, for use in a program's instructions.
     pub fn fd(&self) -> i32 {
         self.fd.as_raw_fd()
     }
 
-    /// Attributes that name it, if the kernel reads and writes keys and values of just these sizes.
+    /// Returns attributes that refer to this map. Fails unless the kernel reads and writes keys and values of exactly these
+    /// sizes.
     fn attr(&self, key_bytes: usize, value_bytes: usize) -> io::Result<Attr> {
         let Shape { kind, name, .. } = &self.shape;
         let own = (self.shape.key_bytes as usize, self.shape.value_bytes as usize);
@@ -178,7 +179,7 @@ impl Map {
         Ok(Attr::new().with(0, &self.fd()))
     }
 
-    /// Fills in the value of `key`, and says whether there is one.
+    /// Looks up `key` and fills in `value`. Returns whether the key exists.
     pub fn get(&self, key: &[u8], value: &mut [u8]) -> io::Result<bool> {
         let mut attr =
             self.attr(key.len(), value.len())?.pointer(8, key.as_ptr()).pointer(16, value.as_mut_ptr());
@@ -186,7 +187,7 @@ impl Map {
         unless(libc::ENOENT, unsafe { attr.call(MAP_LOOKUP_ELEM) })
     }
 
-    /// Adds or replaces it.
+    /// Inserts or replaces an entry.
     pub fn put(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
         let mut attr =
             self.attr(key.len(), value.len())?.pointer(8, key.as_ptr()).pointer(16, value.as_ptr());
@@ -194,21 +195,21 @@ impl Map {
         unsafe { attr.call(MAP_UPDATE_ELEM) }.map(drop)
     }
 
-    /// Says whether it was there.
+    /// Deletes `key`, and returns whether it existed.
     pub fn delete(&self, key: &[u8]) -> io::Result<bool> {
         let mut attr = self.attr(key.len(), self.shape.value_bytes as usize)?.pointer(8, key.as_ptr());
         // SAFETY: the key has the map's size.
         unless(libc::ENOENT, unsafe { attr.call(MAP_DELETE_ELEM) })
     }
 
-    /// Of a map that nobody changes meanwhile.
+    /// Lists all keys. The map must not change during the call.
     pub fn keys(&self) -> io::Result<Vec<Vec<u8>>> {
         let mut keys: Vec<Vec<u8>> = Vec::new();
         while keys.len() < self.shape.entries as usize {
             let mut next = vec![0; self.shape.key_bytes as usize];
             let last = keys.last().map_or(std::ptr::null(), Vec::as_ptr);
             let mut attr = Attr::new().with(0, &self.fd()).pointer(8, last).pointer(16, next.as_mut_ptr());
-            // SAFETY: both keys have the map's size; the first call has none to begin with.
+            // SAFETY: both keys have the map's key size. On the first call the previous key is null, which is allowed.
             if !unless(libc::ENOENT, unsafe { attr.call(MAP_GET_NEXT_KEY) })? {
                 break;
             }
@@ -217,7 +218,7 @@ impl Map {
         Ok(keys)
     }
 
-    /// Gives `each` at most `count` keys and values of a hash map from the bucket `from` on, and says the bucket to go on with.
+    /// Calls `each` for up to `count` entries of a hash map, starting at bucket `from`. Returns the bucket at which to continue.
     pub fn batch(
         &self,
         from: u32,
@@ -234,44 +235,44 @@ impl Map {
         let attr = Attr::new().pointer(0, &raw const from).pointer(8, &raw mut next);
         let attr = attr.pointer(16, keys.as_mut_ptr()).pointer(24, values.as_mut_ptr());
         let mut attr = attr.with(32, &count).with(36, &self.fd());
-        // SAFETY: there is room for `count` keys and values of the map's sizes; a hash map's position is a u32.
+        // SAFETY: the buffers hold `count` keys and values of the map's sizes, and a hash map's cursor is a u32.
         let has_more = unless(libc::ENOENT, unsafe { attr.call(MAP_LOOKUP_BATCH) })?;
         let entries = keys.chunks(key_bytes).zip(values.chunks(value_bytes));
         entries.take(attr.u32(32) as usize).for_each(|(key, value)| each(key, value));
         Ok(has_more.then_some(next))
     }
 
-    /// `bytes` of its memory from `offset` on.
+    /// Memory-maps `bytes` bytes of the map, starting at `offset`.
     pub fn share(&self, offset: usize, bytes: usize, is_written: bool) -> io::Result<Memory> {
         let rights = if is_written { ProtFlags::READ | ProtFlags::WRITE } else { ProtFlags::READ };
-        // SAFETY: a new mapping, where the kernel likes; it refuses one beyond the map's end.
+        // SAFETY: this is a new mapping at an address that the kernel chooses. The kernel rejects a range beyond the map's end.
         let start =
             unsafe { mmap(std::ptr::null_mut(), bytes, rights, MapFlags::SHARED, &self.fd, offset as u64)? };
         Ok(Memory { start: NonNull::new(start).ok_or(io::ErrorKind::OutOfMemory)?, bytes })
     }
 }
 
-/// Memory that programs use at the same time.
+/// Mapped memory that programs access concurrently.
 #[derive(Debug)]
 pub struct Memory {
     start: NonNull<c_void>,
     bytes: usize,
 }
 
-// SAFETY: a mapping belongs to no thread.
+// SAFETY: a mapping is not tied to a thread.
 unsafe impl Send for Memory {}
 
 impl Memory {
-    /// All of it. Where it is not to be written, only relaxed loads are allowed.
+    /// The whole mapping. If it is read-only, only relaxed loads are allowed.
     pub fn words(&self) -> &[AtomicU64] {
-        // SAFETY: the mapping begins at a page and stays as long as `self`; others may change atomics.
+        // SAFETY: the mapping is page-aligned and lives as long as `self`. Atomics permit concurrent changes.
         unsafe { std::slice::from_raw_parts(self.start.as_ptr().cast(), self.bytes / 8) }
     }
 }
 
 impl Drop for Memory {
     fn drop(&mut self) {
-        // SAFETY: the mapping is ours, and nothing borrows it any more.
+        // SAFETY: `self` owns the mapping, and nothing borrows it any more.
         let _ = unsafe { munmap(self.start.as_ptr(), self.bytes) };
     }
 }
@@ -279,29 +280,29 @@ impl Drop for Memory {
 /// Where a program runs: `BPF_PROG_TYPE_*`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// At tc.
+    /// As a tc classifier.
     Tc = 3,
-    /// In a driver.
+    /// At XDP, in the driver.
     Xdp = 6,
 }
 
-/// A program that the kernel has taken.
+/// A program that is loaded into the kernel.
 #[derive(Debug)]
 pub struct Program {
     fd: OwnedFd,
-    /// The kernel's number for it.
+    /// The kernel's ID for the program.
     pub id: u32,
-    /// As it was loaded.
+    /// The name under which it was loaded.
     pub name: String,
-    /// The ids of its maps.
+    /// The IDs of its maps.
     pub maps: Vec<u32>,
 }
 
 impl Program {
-    /// Has it verified; an error ends with the verifier's last words.
+    /// Loads and verifies a program. An error ends with the last lines of the verifier's log.
     pub fn load(kind: Kind, name: &str, code: &Code) -> io::Result<Program> {
         let Code { insns, types, functions } = code;
-        // SAFETY: the types have the length that is said.
+        // SAFETY: `types` has the declared length.
         let types =
             unsafe { Attr::new().pointer(0, types.as_ptr()).with(16, &(types.len() as u32)).open(BTF_LOAD)? };
         let attr = || {
@@ -310,7 +311,7 @@ impl Program {
             attr.with(88, &(functions.len() as u32)).pointer(16, c"Apache-2.0".as_ptr()).name(48, name)
         };
         for _ in 0..LOADS_MAX {
-            // SAFETY: instructions and functions are as many as is said, and the licence ends with a zero.
+            // SAFETY: the instruction and function counts match their buffers, and the licence is NUL-terminated.
             match unsafe { attr().open(PROG_LOAD) } {
                 Ok(fd) => return Program::of(fd),
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
@@ -318,7 +319,7 @@ impl Program {
             }
         }
         let mut log = vec![0u8; LOG_BYTES];
-        // SAFETY: the same, and the log has the length that is said.
+        // SAFETY: as above, and `log` has the declared length.
         let again =
             unsafe { attr().with(24, &[1, LOG_BYTES as u32]).pointer(32, log.as_mut_ptr()).open(PROG_LOAD) };
         again.and_then(Program::of).map_err(|e| {
@@ -330,7 +331,7 @@ impl Program {
         })
     }
 
-    /// One that is there.
+    /// Opens a loaded program by its ID.
     pub fn by_id(id: u32) -> io::Result<Program> {
         // SAFETY: no pointers.
         Program::of(unsafe { Attr::new().with(0, &id).open(PROG_GET_FD_BY_ID)? })
@@ -338,44 +339,45 @@ impl Program {
 
     fn of(fd: OwnedFd) -> io::Result<Program> {
         let mut maps = vec![0u32; MAPS_MAX];
-        // SAFETY: there is room for as many ids as is said.
+        // SAFETY: `maps` holds the declared number of IDs.
         let info =
             unsafe { Attr::new().with(52, &(MAPS_MAX as u32)).pointer(56, maps.as_mut_ptr()).about(&fd)? };
         maps.truncate(info.u32(52) as usize);
         Ok(Program { fd, id: info.u32(4), name: info.text(64), maps })
     }
 
-    /// For attaching it.
+    /// The file descriptor, for attaching the program.
     pub fn fd(&self) -> i32 {
         self.fd.as_raw_fd()
     }
 
-    /// Lets `map` live as long as the program, which need not use it.
+    /// Keeps `map` alive as long as the program, even if the program does not use it.
     pub fn keep(&self, map: &Map) -> io::Result<()> {
         // SAFETY: no pointers.
         unsafe { Attr::new().with(0, &[self.fd(), map.fd()]).call(PROG_BIND_MAP) }.map(drop)
     }
 
-    /// Runs it `repeat` times on a frame that goes nowhere, as if `lo` had received it, and writes what became of that to `out`.
+    /// Test-runs the program `repeat` times on `frame`, as if `lo` had received it. Writes the resulting frame to `out` instead
+    /// of sending it.
     pub fn run(&self, frame: &[u8], out: &mut [u8], repeat: u32) -> io::Result<Run> {
         let attr = Attr::new().with(0, &self.fd()).with(8, &[frame.len() as u32, out.len() as u32]);
         let mut attr = attr.pointer(16, frame.as_ptr()).pointer(24, out.as_mut_ptr()).with(32, &repeat);
         if out.is_empty() {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        // SAFETY: both have the lengths that are said; a length of 0 would be no limit.
+        // SAFETY: both buffers have the declared lengths. `out` is not empty, because a length of 0 would mean no limit.
         unsafe { attr.call(PROG_TEST_RUN)? };
         Ok(Run { verdict: attr.u32(4), bytes: attr.u32(12) as usize, ns: attr.u32(36) })
     }
 }
 
-/// See [`Program::run`].
+/// The result of [`Program::run`].
 #[derive(Clone, Copy, Debug)]
 pub struct Run {
     /// What the program returned.
     pub verdict: u32,
-    /// Of the frame afterwards.
+    /// The length of the resulting frame.
     pub bytes: usize,
-    /// What one run took.
+    /// The duration of one run.
     pub ns: u32,
 }

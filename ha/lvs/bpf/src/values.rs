@@ -1,4 +1,4 @@
-//! The model's values as they stand in the maps, and back.
+//! Conversions between the model's types and their representation in the maps.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -23,7 +23,7 @@ pub(crate) fn address(ip: IpAddr) -> [u32; 4] {
     }
 }
 
-/// From the first of `words` on.
+/// Reads an address from the start of `words`.
 pub(crate) fn ip(family: Family, words: &[u32]) -> IpAddr {
     match family {
         Family::Inet => words[0].to_ne_bytes().into(),
@@ -35,7 +35,7 @@ pub(crate) fn family(is_inet6: bool) -> Family {
     FAMILIES[usize::from(is_inet6)]
 }
 
-/// [`Entry::way`] and [`Entry::port`].
+/// Returns the values of [`Entry::way`] and [`Entry::port`].
 pub(crate) fn way(forward: Forward) -> (u8, u16) {
     match forward {
         Forward::Nat => (way::NAT, 0),
@@ -68,7 +68,7 @@ pub(crate) fn forward(way: u8, port: u16) -> Forward {
 }
 
 impl Key {
-    /// None where its ends are of two families.
+    /// Returns `None` if the source and destination are of different address families.
     pub fn of(tuple: &Tuple, is_template: bool) -> Option<Key> {
         let (ends, family) = ([tuple.source, tuple.destination], Family::of(tuple.source.ip()));
         let mut key = Key::new_zeroed();
@@ -82,7 +82,7 @@ impl Key {
         (tuple.source.is_ipv4() == tuple.destination.is_ipv4()).then_some(key)
     }
 
-    /// Of the count of connections that keep the template under this key, which has `serial`.
+    /// Returns the key of the reference count for this template, whose serial is `serial`.
     pub fn of_users(&self, serial: u32) -> Key {
         Key { ports: transmute!(serial), kind: kind::USERS | self.kind & kind::INET6, addresses: [0; 8] }
     }
@@ -91,7 +91,7 @@ impl Key {
         family(self.kind & kind::INET6 != 0)
     }
 
-    /// As its map has it.
+    /// The key as its map stores it.
     pub fn bytes(&self) -> &[u8] {
         &self.as_bytes()[..key_bytes(self.family())]
     }
@@ -110,7 +110,7 @@ impl Key {
 }
 
 impl Entry {
-    /// What another director has told of, on the server in `slot`.
+    /// Builds the entry for a connection received from another director, with the server in `slot`.
     pub fn adopted(told: &Connection, slot: usize, now_ms: u64) -> Entry {
         let (way, port) = way(told.forward);
         Entry {
@@ -142,7 +142,7 @@ impl Entry {
 }
 
 impl Flow {
-    /// Whether it is a connection or a template that is not being removed.
+    /// Whether this is a connection or a template that is not being removed.
     pub fn is_entry(&self) -> bool {
         self.is_or_was_entry() && self.entry.word != word::DEAD
     }
@@ -188,7 +188,7 @@ impl Name {
 }
 
 impl Plan {
-    /// Without servers.
+    /// Builds a plan with an empty server list.
     pub fn of(service: &Service) -> Plan {
         let SchedulerFlags { fallback, port, third } = service.flags;
         let flags = [

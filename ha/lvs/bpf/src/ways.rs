@@ -1,4 +1,4 @@
-//! Keeps the next hops in the maps as the kernel has them: towards servers, and towards clients.
+//! Keeps the next hops in the maps, towards both servers and clients, in sync with the kernel's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,28 +16,28 @@ use crate::routes::{Next, Prefix, Routes};
 use crate::services::{Services, weigh};
 use crate::values::{address, ip};
 
-/// Servers whose route, and clients whose neighbour, one call asks for.
+/// Maximum number of server routes, and of client neighbours, that one call queries.
 const QUESTIONS_MAX: usize = 64;
-/// Calls that leave a large table of routes alone.
+/// Number of calls between reads of a large routing table.
 const PAUSE: u32 = 1200;
-/// A smaller one is left alone for one call for each so many routes: reading it is most of an idle director's work.
+/// A smaller table is skipped for one call per this many routes, because reading it is most of an idle director's work.
 const ROUTES_A_CALL: usize = 2048;
 
-/// The machine of some servers.
+/// A host that runs one or more real servers.
 #[derive(Default)]
 struct Machine {
     route: Option<interfaces::Route>,
     slots: BTreeSet<usize>,
 }
 
-/// Towards the clients of a family.
+/// The copy of the routes to the clients of one address family.
 #[derive(Default)]
 struct Mirror {
-    /// What the trie has: a hop and an MTU.
+    /// The trie's contents: a hop and an MTU per prefix.
     written: BTreeMap<Prefix, (u64, u32)>,
     problem: Option<String>,
     pause: u32,
-    /// Of the neighbours that are not confirmed.
+    /// The position in the list of unconfirmed neighbours at which the last batch started.
     asked: usize,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct Ways {
     socket: Socket,
     near: Near,
     machines: BTreeMap<IpAddr, Machine>,
-    /// The last machine whose route was asked for.
+    /// The last host whose route was queried.
     asked: Option<IpAddr>,
     mirrors: [Mirror; 2],
 }
@@ -64,7 +64,7 @@ fn key(family: Family, (ip, length): Prefix) -> Vec<u8> {
 }
 
 impl Near {
-    /// A [`Hop`] and an MTU; zeros where there is none.
+    /// Returns a [`Hop`] and an MTU, or zeros if there is no known next hop.
     fn hop(&self, next: Option<Next>, to: IpAddr) -> (u64, u32) {
         let known = next.and_then(|next| {
             let link = self.links.get(&next.link).filter(|link| link.carries && link.mac.is_some())?;
@@ -90,14 +90,15 @@ impl Machine {
         Some(Next { link: route.link, gateway: route.gateway, mtu: Some(route.mtu) })
     }
 
-    /// Asks for its route, and has the kernel make sure of its neighbour, which it would forget: it sends nothing there itself.
+    /// Looks up the host's route and has the kernel confirm the neighbour. The kernel would otherwise forget the neighbour,
+    /// because it sends nothing there itself.
     fn ask(&mut self, kernel: &Kernel, near: &mut Near, ip: IpAddr) {
         self.route = kernel.route(ip).ok();
         let Some((link, next)) = self.next().map(|next| (next.link, next.gateway.unwrap_or(ip))) else {
             return;
         };
         if !near.is_confirmed(link, next) && near.links.contains_key(&link) {
-            // Without an answer its packets come to the daemon.
+            // If the neighbour does not reply, packets for it go to the daemon.
             let _ = kernel.solicit(link, next);
             near.neighbours
                 .extend(kernel.neighbour(link, next).ok().flatten().map(|known| ((link, next), known)));
@@ -150,7 +151,7 @@ impl Ways {
         for (family, mirror) in FAMILIES.into_iter().zip(&mut mirrors) {
             for prefix in maps.routes[family as usize].keys()?.iter().map(|key| padded::<layout::Prefix>(key))
             {
-                // Like no hop, so that it is written again.
+                // This value matches no real hop, so the prefix is rewritten.
                 mirror.written.insert((ip(family, &prefix.address), prefix.length as u8), (0, u32::MAX));
             }
         }
@@ -158,7 +159,7 @@ impl Ways {
         Ok(Ways { kernel, socket, near: Near::default(), machines: BTreeMap::new(), asked: None, mirrors })
     }
 
-    /// `links` are those that have a row.
+    /// Refreshes the neighbours and the affected hops. `links` are the interfaces that have a row.
     pub fn look_around(&mut self, maps: &Maps, links: Vec<Link>) -> io::Result<()> {
         let links = links.into_iter().map(|link| (link.index, link)).collect();
         let neighbours = self.kernel.neighbours()?.into_iter().map(|one| ((one.link, one.ip), one)).collect();
@@ -171,7 +172,7 @@ impl Ways {
         Ok(())
     }
 
-    /// Keeps the hop in a server's row from now on.
+    /// Starts keeping the next hop in a server's row up to date.
     pub fn follow(&mut self, maps: &Maps, slot: usize, ip: IpAddr) {
         let machine = self.machines.entry(ip).or_default();
         if machine.slots.is_empty() {
@@ -207,7 +208,7 @@ impl Ways {
         for (count, (ip, machine)) in (1..=QUESTIONS_MAX).zip(self.machines.range_mut((from, Unbounded))) {
             machine.ask(&self.kernel, &mut self.near, *ip);
             machine.write(maps, &self.near, *ip);
-            // Processors that begin and end connections at once may leave it wrong.
+            // Processors that start and end connections concurrently may leave the overload flag wrong.
             machine.slots.iter().for_each(|slot| weigh(maps, *slot));
             self.asked = (count == QUESTIONS_MAX).then_some(*ip);
         }
@@ -223,7 +224,7 @@ impl Ways {
         let routes =
             if sources.is_empty() { Routes::default() } else { Routes::read(&self.socket, family, sources)? };
         let mut nexts = routes.all.clone();
-        // A route without a gateway leads to those neighbours that are known.
+        // Replace each route without a gateway with host routes to its known neighbours.
         nexts.values_mut().for_each(|next| *next = next.filter(|next| next.gateway.is_some()));
         let neighbours =
             near.neighbours.keys().filter(|(_, ip)| Family::of(*ip) == family).filter_map(|&(link, ip)| {
@@ -244,7 +245,7 @@ impl Ways {
         for (prefix, link, ip) in unsure.into_iter().skip(mirror.asked).take(QUESTIONS_MAX) {
             let (trie, key, mut route) =
                 (&maps.routes[family as usize], key(family, *prefix), Route::new_zeroed());
-            // The kernel does not see what the program sends, and would never ask whether the neighbour is still the same.
+            // The kernel does not see the program's traffic, so it would never revalidate the neighbour.
             if trie.get(&key, route.as_mut_bytes())?
                 && route.is_used != 0
                 && self.kernel.solicit(link, ip).is_ok()

@@ -1,4 +1,4 @@
-//! The thread that makes the checks.
+//! The thread that runs the health checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,12 +16,12 @@ use tokio::task::AbortHandle;
 use crate::probe;
 use crate::rhythm::{Outcome, Rhythm, Run};
 
-/// For scripts that are under way at the end to be killed.
+/// Time allowed at shutdown for running scripts to be killed.
 const FAREWELL: Duration = Duration::from_secs(2);
-/// Between two lines about checks that cannot be made.
+/// Minimum interval between log lines about checks that cannot be run.
 const COMPLAINT_PAUSE: Duration = Duration::from_secs(60);
 
-/// Makes checks until it is dropped.
+/// Runs health checks until it is dropped.
 pub struct Checker {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
@@ -36,7 +36,7 @@ struct Shared {
 }
 
 impl Checker {
-    /// `wake` is called, on its thread, when a verdict or a weight has changed.
+    /// Starts the checker thread, which calls `wake` whenever a verdict or a weight changes.
     pub fn start(wake: Box<dyn Fn() + Send + Sync>) -> io::Result<Checker> {
         let (rhythm, news, ends, complained) = Default::default();
         let shared = Arc::new(Shared { rhythm, news, ends, wake, complained });
@@ -49,13 +49,13 @@ impl Checker {
         Ok(Checker { shared, thread: Some(thread) })
     }
 
-    /// These are the checks from now on: new ones are made at once, and what is known of the others stays.
+    /// Replaces the set of checks. New checks run immediately, and existing checks keep their state.
     pub fn set(&self, checks: &BTreeSet<Check>) {
         self.shared.rhythm().set(checks, now());
         self.shared.news.notify_one();
     }
 
-    /// What is known of each.
+    /// Returns the current state of each check.
     pub fn health(&self) -> BTreeMap<Check, Health> {
         self.shared.rhythm().health()
     }
@@ -71,7 +71,7 @@ impl Drop for Checker {
     }
 }
 
-/// Makes one check once, on this thread.
+/// Runs one check once, on the calling thread.
 pub fn once(check: &Check) -> Outcome {
     match runtime() {
         Ok(runtime) => runtime.block_on(probe::run(check, 0)),

@@ -1,17 +1,17 @@
-//! Why a probe has not passed, and whose fault that is.
+//! Why a probe failed, and whether the server or the director is at fault.
 
 use std::io;
 
-/// Characters of a server's text that are repeated.
+/// Maximum number of characters quoted from a server's text.
 const QUOTE_MAX: usize = 80;
 
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// The server's.
+    /// The server is at fault.
     Server(String),
-    /// The server's, with what it said about it.
+    /// The server is at fault. Includes the text that it sent.
     Said(String, Vec<u8>),
-    /// The director's own: no verdict.
+    /// The director is at fault, so there is no verdict.
     Own(String),
 }
 
@@ -25,7 +25,7 @@ pub(crate) fn said<T>(what: &str, text: &[u8]) -> Answer<T> {
     Err(Failure::Said(what.into(), text.into()))
 }
 
-/// The beginning of a server's text, harmless on a terminal. Servers repeat what they were sent, so `secrets` are taken out.
+/// Returns the start of a server's text, made safe for a terminal. `secrets` are masked, because servers echo what they receive.
 pub(crate) fn quote(text: &[u8], secrets: &[&str]) -> String {
     let mut text = String::from_utf8_lossy(text).into_owned();
     for secret in secrets.iter().filter(|secret| !secret.is_empty()) {
@@ -35,12 +35,12 @@ pub(crate) fn quote(text: &[u8], secrets: &[&str]) -> String {
     base::text::shown(&short).into_owned()
 }
 
-/// An error without its number.
+/// Returns an error's message without the error number.
 pub(crate) fn reason(error: &io::Error) -> String {
     error.to_string().split(" (os error").next().unwrap_or_default().into()
 }
 
-/// A socket that cannot be made says nothing about a server.
+/// Builds a director-side failure. A failure to create a socket, for example, says nothing about the server.
 pub(crate) fn own(what: &str, error: impl Into<io::Error>) -> Failure {
     Failure::Own(format!("{what}: {}", reason(&error.into())))
 }

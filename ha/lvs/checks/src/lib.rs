@@ -1,6 +1,6 @@
-//! Health checks: when they are made (`rhythm`), by which thread (`checker`), and what they ask (`probe`).
+//! Health checks: their schedule (`rhythm`), the thread that runs them (`checker`), and the protocols that they speak (`probe`).
 //!
-//! Each answer is hostile: it has a limit of bytes and of time, and what is quoted from it is short and harmless.
+//! Every reply is treated as untrusted. Its size and duration are limited, and quotations from it are short and sanitised.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

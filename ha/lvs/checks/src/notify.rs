@@ -1,4 +1,4 @@
-//! Scripts that are told of a change.
+//! Notify scripts, which run after a state change.
 
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
@@ -7,12 +7,12 @@ use lvs_model::wanted::Script;
 
 use crate::script::run_script;
 
-/// For so long a script keeps the next one waiting.
+/// How long a running script delays the next script.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Far off: a script that promotes a database must not be cut off halfway.
+/// The limit is generous, because a script that promotes a database must not be killed halfway.
 const LIMIT: Duration = Duration::from_secs(3600);
 
-/// Runs it, and returns when the next one may run. What goes wrong is logged behind `name`.
+/// Runs the script, and returns when the next script may start. Failures are logged with `name` as the prefix.
 pub fn notify(name: &str, script: Script) {
     begin(name, script, PATIENCE);
 }

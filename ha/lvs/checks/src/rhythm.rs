@@ -1,7 +1,8 @@
-//! When each check is made, and what its results come to. No input or output, and no clock.
+//! Schedules the checks and turns their results into verdicts. It performs no I/O and reads no clock.
 //!
-//! - A new check is due at once, and its first result is its verdict. Its later rounds have a place of their own in the interval.
-//! - One that goes down again soon after it came up needs more successes each time. Calm times forget that.
+//! - A new check is due immediately, and its first result is its verdict. Its later runs have their own phase within the
+//!   interval.
+//! - A check that goes down soon after coming up needs more successes each time. The penalty decays while its results are stable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,43 +11,43 @@ use std::time::Duration;
 use base::Mono;
 use lvs_model::check::{Check, Health, Probe};
 
-/// Checks that are under way at a time.
+/// Maximum number of checks in flight.
 pub const UNDER_WAY_MAX: usize = 256;
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// After so long without a change of results one fall is forgotten; with a long interval, after [`CALM_ROUNDS`].
+/// One fall is forgotten after this long without a change in results, or after [`CALM_ROUNDS`] intervals if that is longer.
 const CALM: Duration = Duration::from_secs(60);
 const CALM_ROUNDS: u32 = 20;
-/// Successes wanted besides `rise`, by the falls that are remembered.
+/// Successes required in addition to `rise`, indexed by the number of remembered falls.
 const PENALTIES: [u32; 6] = [0, 0, 2, 6, 14, 30];
-/// What these may take, unless two rounds take longer.
+/// The maximum time that the additional successes may take, unless two intervals are longer.
 const PENALTY_MAX_MS: u32 = 300_000;
 
-/// What came of one run.
+/// The result of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The server is well, and may want a weight.
+    /// The server is healthy, and may have requested a weight.
     Passed(Option<u32>),
-    /// It is not.
+    /// The server failed the check.
     Failed(String),
-    /// The director could not ask.
+    /// The director could not run the check.
     Untried(String),
 }
 
-/// A check that is to be made now.
+/// A check that is due to run now.
 #[derive(Clone, Debug)]
 pub struct Run {
-    /// For [`Rhythm::done`].
+    /// The ID to pass to [`Rhythm::done`].
     pub id: u64,
-    /// Itself.
+    /// The check to run.
     pub check: Arc<Check>,
-    /// Its successes since its last failure.
+    /// Number of successes since the check's last failure.
     pub successes: u32,
 }
 
 struct Entry {
     check: Arc<Check>,
     health: Health,
-    /// Its last or next regular round; none before the end of the first run.
+    /// The time of the last or next regular run. `None` until the first run has finished.
     beat: Option<Mono>,
     successes: u32,
     failures: u32,
@@ -54,7 +55,7 @@ struct Entry {
     calm_since: Mono,
 }
 
-/// All checks.
+/// The schedule and state of all checks.
 #[derive(Default)]
 pub struct Rhythm {
     ids: BTreeMap<Arc<Check>, u64>,
@@ -65,7 +66,7 @@ pub struct Rhythm {
 }
 
 impl Rhythm {
-    /// These are the checks from now on. Those that were there go on as they are.
+    /// Replaces the set of checks. Existing checks keep their state and schedule.
     pub fn set(&mut self, checks: &BTreeSet<Check>, now: Mono) {
         self.ids.retain(|check, _| checks.contains(&**check));
         self.entries.retain(|_, entry| checks.contains(&*entry.check));
@@ -79,13 +80,13 @@ impl Rhythm {
                 let entry =
                     Entry { check, health, beat: None, successes: 0, failures: 0, falls: 0, calm_since: now };
                 self.entries.insert(self.last_id, entry);
-                // Before all that wait for room.
+                // Queue the new check ahead of all checks that are waiting for a free slot.
                 self.waiting.insert((Mono::from_nanos(0), self.last_id));
             }
         }
     }
 
-    /// The next check that is due and has room.
+    /// Takes the next check that is due, if a slot is free.
     pub fn take(&mut self, now: Mono) -> Option<Run> {
         self.due().filter(|due| *due <= now)?;
         let (_, id) = self.waiting.pop_first()?;
@@ -94,17 +95,17 @@ impl Rhythm {
         Some(Run { id, check: entry.check.clone(), successes: entry.successes })
     }
 
-    /// When [`Rhythm::take`] has one next, unless a run ends before.
+    /// When [`Rhythm::take`] will next return a check, unless a run finishes first.
     pub fn due(&self) -> Option<Mono> {
         self.waiting.first().map(|(due, _)| *due).filter(|_| self.under_way.len() < UNDER_WAY_MAX)
     }
 
-    /// Whether somebody waits for the end of that run.
+    /// Whether the run is in flight and its result is still wanted.
     pub fn is_under_way(&self, id: u64) -> bool {
         self.under_way.contains(&id)
     }
 
-    /// A run has ended. Tells whether the verdict or the weight has changed.
+    /// Records the result of a run. Returns whether the verdict or the weight changed.
     pub fn done(&mut self, id: u64, outcome: Outcome, now: Mono) -> bool {
         let Some(entry) = self.entries.get_mut(&id).filter(|_| self.under_way.remove(&id)) else {
             return false;
@@ -117,7 +118,7 @@ impl Rhythm {
         before != (entry.health.is_up, entry.health.weight)
     }
 
-    /// What is known of each.
+    /// Returns the current state of each check.
     pub fn health(&self) -> BTreeMap<Check, Health> {
         self.entries.values().map(|entry| ((*entry.check).clone(), entry.health.clone())).collect()
     }
@@ -128,7 +129,7 @@ impl Entry {
         Duration::from_millis(self.check.interval_ms.into()).max(INTERVAL_MIN)
     }
 
-    /// Tells whether it should be tried again soon.
+    /// Records an outcome. Returns whether the check should be retried soon.
     fn count(&mut self, outcome: Outcome, now: Mono) -> bool {
         self.forget(now);
         match outcome {
@@ -186,7 +187,7 @@ impl Entry {
     }
 
     fn penalty(&self) -> u32 {
-        // What an admin writes into a file is no flapping.
+        // An administrator's changes to a file do not count as flapping.
         if matches!(self.check.probe, Probe::File { .. } | Probe::Maintenance(_)) {
             return 0;
         }
@@ -201,11 +202,11 @@ impl Entry {
         }
     }
 
-    /// Rounds that were missed are left out, so that it keeps its place.
+    /// Returns the time of the next regular run. Missed runs are skipped, so that the check keeps its phase.
     fn next_round(&mut self, id: u64, now: Mono) -> Mono {
         let interval = self.interval().as_nanos() as u64;
         let beat = match self.beat {
-            // Multiples of the golden ratio lie evenly, however many there are.
+            // Multiples of the golden ratio are evenly spread for any number of checks.
             None => {
                 let share = (u128::from(id.wrapping_mul(0x9e37_79b9_7f4a_7c15)) * u128::from(interval)) >> 64;
                 now + Duration::from_nanos(interval - share as u64)

@@ -1,4 +1,4 @@
-//! Programs of the files: checks, and those that are told of changes.
+//! Runs the programs named in configuration files: check scripts and notify scripts.
 
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -12,12 +12,12 @@ use rustix::process::{getegid, geteuid};
 use crate::failure::{Answer, Failure, fail, own, reason};
 use crate::sys;
 
-/// Where programs are looked for, if the daemon was not told.
+/// The search path for programs if the daemon has no `PATH`.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const LINKS_MAX: usize = 40;
 pub(crate) const GUARDED: &str = ", and enable_script_security is on";
 
-/// Runs a script to its end and gives its exit code. At `limit` it is killed with its process group. What it prints is dropped.
+/// Runs a script to completion and returns its exit code. After `limit`, its process group is killed. Its output is discarded.
 pub fn run_script(script: &Script, limit: Duration) -> Result<i32, String> {
     run(script, limit, || true).map_err(|failure| {
         let (Failure::Server(why) | Failure::Own(why) | Failure::Said(why, _)) = failure;
@@ -25,7 +25,7 @@ pub fn run_script(script: &Script, limit: Duration) -> Result<i32, String> {
     })
 }
 
-/// The same, and it is killed as well once `is_wanted` says no.
+/// Like `run_script`, but also kills the script when `is_wanted` returns false.
 pub(crate) fn run(script: &Script, limit: Duration, is_wanted: impl Fn() -> bool) -> Answer<i32> {
     let Some((name, arguments)) = script.words.split_first() else { return fail("it names no program") };
     let Some(program) = locate(name) else { return fail("there is no such program") };
@@ -46,7 +46,7 @@ pub(crate) fn run(script: &Script, limit: Duration, is_wanted: impl Fn() -> bool
         service::program::run_while(&mut command, Instant::now() + limit, &is_wanted)
     };
     let ended = match start(Command::new(&program)) {
-        // Without `#!` it is the shell's, as for execvp(3).
+        // A script without `#!` is run by the shell, as with execvp(3).
         Err(error) if error.raw_os_error() == Some(libc::ENOEXEC) => {
             let mut shell = Command::new("/bin/sh");
             shell.arg(&program);
@@ -65,10 +65,10 @@ fn search_path() -> std::ffi::OsString {
     std::env::var_os("PATH").unwrap_or_else(|| PATH.into())
 }
 
-/// The file of a program.
+/// Resolves a program name to a path.
 pub(crate) fn locate(name: &str) -> Option<PathBuf> {
     if name.contains('/') {
-        // One that cannot be looked at gets its error when it is started.
+        // If the path cannot be checked, the error is reported when the program is started.
         return Some(Path::new("/").join(name)).filter(|path| path.try_exists().unwrap_or(true));
     }
     let folders =
@@ -78,7 +78,7 @@ pub(crate) fn locate(name: &str) -> Option<PathBuf> {
     folders.iter().map(|folder| folder.join(name)).find(is_program)
 }
 
-/// The user and the group as which it runs.
+/// Returns the UID and GID that the script runs as.
 pub(crate) fn identity(script: &Script) -> Answer<(u32, u32)> {
     let unknown =
         |what: &str, name: &str| Failure::Server(format!("there is no {what} {}", base::text::shown(name)));
@@ -94,12 +94,12 @@ pub(crate) fn identity(script: &Script) -> Answer<(u32, u32)> {
     }
 }
 
-/// Whether its mode lets others than its owner and root's group write it.
+/// Whether the file's mode allows writes by anyone other than its owner and the root group.
 pub(crate) fn is_open(file: &std::fs::Metadata) -> bool {
     file.mode() & 0o002 != 0 || (file.mode() & 0o020 != 0 && file.gid() != 0)
 }
 
-/// Why somebody who is not root could change what this path leads to.
+/// Returns how a user other than root could change the file that this path resolves to, if that is possible.
 pub(crate) fn danger(program: &Path) -> Option<String> {
     let mut paths = vec![program.to_owned()];
     for _ in 0..LINKS_MAX {
@@ -110,7 +110,7 @@ pub(crate) fn danger(program: &Path) -> Option<String> {
                 Ok(file) => file,
                 Err(error) => return Some(format!("{name}: {}", reason(&error))),
             };
-            // In a sticky folder nobody replaces what is root's.
+            // In a sticky directory, other users cannot replace root's files.
             let is_sticky = file.is_dir() && file.mode() & 0o1000 != 0;
             if file.uid() != 0 || (is_open(&file) && !is_sticky && !file.is_symlink()) {
                 return Some(format!("others than root may change {name}"));

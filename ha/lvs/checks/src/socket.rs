@@ -1,4 +1,4 @@
-//! A check's sockets, from where its file wants them.
+//! Creates a check's sockets, with the configured source address and options.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -15,7 +15,7 @@ use crate::sys;
 
 const DATAGRAM_BYTES_MAX: usize = 65_535;
 
-/// A socket with the options of `check`, at this port of the director.
+/// Opens a socket with the options of `check`, using `port` as the director's source port.
 pub(crate) fn open(
     check: &Check,
     kind: SocketType,
@@ -38,7 +38,7 @@ pub(crate) fn open(
             .map_err(|e| own("fwmark", e))?;
     }
     if port != 0 {
-        // Or the last run's TIME_WAIT would keep the port from this one.
+        // Otherwise the previous run's TIME_WAIT would block the port.
         sockopt::set_socket_reuseaddr(&socket, true).map_err(|e| own("bind_port", e))?;
         sockopt::set_socket_linger(&socket, Some(Duration::ZERO)).map_err(|e| own("bind_port", e))?;
     }
@@ -49,13 +49,13 @@ pub(crate) fn open(
     Ok(socket)
 }
 
-/// A connection to a port of the server.
+/// Connects to `port` on the server.
 pub(crate) async fn tcp(check: &Check, port: u16) -> Answer<TcpStream> {
     let socket = open(check, SocketType::STREAM, None, check.via.port)?;
     let mut address = check.address;
     address.set_port(port);
     let stream = TcpSocket::from_std_stream(socket.into()).connect(address).await?;
-    // On the director itself a connection to a closed port can meet its own SYN.
+    // On the director itself, a connection to a closed port can connect to itself.
     if stream.local_addr()? == address {
         return Err(io::Error::from_raw_os_error(libc::ECONNREFUSED).into());
     }
@@ -63,7 +63,7 @@ pub(crate) async fn tcp(check: &Check, port: u16) -> Answer<TcpStream> {
     Ok(stream)
 }
 
-/// A socket that hears only the server, and errors about it.
+/// A connected datagram socket, which receives only the server's datagrams and errors about the server.
 pub(crate) struct Datagrams(UdpSocket);
 
 impl Datagrams {
@@ -72,7 +72,7 @@ impl Datagrams {
     }
 
     pub(crate) async fn connect(socket: OwnedFd, to: SocketAddr) -> Answer<Datagrams> {
-        // Without it only a closed port is told of, and no host that is gone.
+        // Without this option, only a closed port is reported, not an unreachable host.
         let told = if to.is_ipv4() {
             (libc::IPPROTO_IP, libc::IP_RECVERR)
         } else {
@@ -94,7 +94,7 @@ impl Datagrams {
     }
 
     pub(crate) async fn receive(&self) -> Answer<Vec<u8>> {
-        // So a flood neither holds up other checks nor outlasts the timeout.
+        // Yield, so that a flood can neither delay other checks nor outlast the timeout.
         tokio::task::yield_now().await;
         let mut bytes = vec![0; DATAGRAM_BYTES_MAX];
         let read = || Ok(rustix::io::read(&self.0, &mut bytes[..])?);

@@ -1,4 +1,4 @@
-//! A connection to a server, with or without TLS, from which lines and records of bounded length are taken.
+//! A connection to a server, with or without TLS, that reads lines and records of bounded length.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -13,18 +13,18 @@ use crate::{socket, tls};
 
 const LINE_BYTES_MAX: usize = 16 << 10;
 const RECORD_BYTES_MAX: usize = 1 << 20;
-/// What a server may say in one check.
+/// Maximum number of bytes that a server may send in one check.
 const ALL_BYTES_MAX: usize = 64 << 20;
 const STEP_BYTES: usize = 16 << 10;
 
 pub(crate) struct Stream {
     tcp: TcpStream,
     tls: Option<Box<ClientConnection>>,
-    /// Received; taken up to `at`.
+    /// Received data, consumed up to `at`.
     bytes: Vec<u8>,
     at: usize,
     received: usize,
-    /// Sums what is taken.
+    /// If set, hashes all consumed data.
     pub(crate) tap: Option<Md5>,
 }
 
@@ -38,7 +38,7 @@ impl Stream {
         Ok(stream)
     }
 
-    /// TLS from here on.
+    /// Starts TLS on the connection.
     pub(crate) async fn secure(&mut self, settings: &Tls) -> Answer {
         if self.at < self.bytes.len() {
             return fail("it says something where TLS should begin");
@@ -68,7 +68,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Says that nothing more comes. A server that is gone by now has done no wrong.
+    /// Shuts down the sending side. It is not an error if the server has already disconnected.
     pub(crate) async fn end(&mut self) {
         if let Some(tls) = &mut self.tls {
             tls.send_close_notify();
@@ -85,9 +85,9 @@ impl Stream {
         write_all(&self.tcp, &records).await
     }
 
-    /// Reads once; false at the end.
+    /// Reads once. Returns false at the end of the stream.
     async fn receive(&mut self) -> Answer<bool> {
-        // So a flood neither holds up other checks nor outlasts the timeout.
+        // Yield, so that a flood can neither delay other checks nor outlast the timeout.
         tokio::task::yield_now().await;
         self.bytes.drain(..std::mem::take(&mut self.at));
         let mut step = vec![0; STEP_BYTES];
@@ -115,7 +115,7 @@ impl Stream {
         Ok(length > 0)
     }
 
-    /// Waits until there is more than now; false at the end.
+    /// Waits until more data is buffered. Returns false at the end of the stream.
     async fn more(&mut self) -> Answer<bool> {
         let had = self.bytes.len() - self.at;
         while self.bytes.len() - self.at == had {
@@ -136,7 +136,7 @@ impl Stream {
         taken
     }
 
-    /// What comes next, up to `most` bytes; nothing at the end.
+    /// Reads up to `most` bytes. The result is empty at the end of the stream.
     pub(crate) async fn some(&mut self, most: usize) -> Answer<Vec<u8>> {
         if self.at == self.bytes.len() {
             self.more().await?;
@@ -162,7 +162,7 @@ impl Stream {
         Ok(array)
     }
 
-    /// A line without its end, which the last one may lack; none after that.
+    /// Reads a line without its terminator, which the last line may lack. Returns `None` at the end of the stream.
     pub(crate) async fn next_line(&mut self) -> Answer<Option<Vec<u8>>> {
         let mut seen = 0;
         let length = loop {

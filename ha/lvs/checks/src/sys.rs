@@ -1,4 +1,4 @@
-//! What only the C library knows or can do.
+//! Wrappers for functions that only the C library provides.
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, CString, c_char, c_int};
@@ -9,10 +9,10 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use rustix::net::SocketAddrAny;
 
-/// Room for an entry of the users or the groups: a group has its members in it.
+/// The buffer size for a passwd or group entry. A group entry includes its members.
 const ENTRY_BYTES_MAX: usize = 1 << 18;
 
-/// An option of a socket, by its level and its number.
+/// Sets a socket option, given by level and number.
 pub(crate) fn set_option(
     socket: BorrowedFd<'_>,
     (level, option): (c_int, c_int),
@@ -34,21 +34,21 @@ fn look_up<T, R>(name: &str, lookup: Lookup<T>, take: impl Fn(&T) -> R) -> io::R
     // SAFETY: `lookup` is getpwnam_r or getgrnam_r, which write into `entry`, `found`, and `room` up to its length.
     let error =
         unsafe { lookup(name.as_ptr(), entry.as_mut_ptr(), room.as_mut_ptr(), room.len(), &raw mut found) };
-    // SAFETY: `found` is null, or points to `entry`, which is filled then.
+    // SAFETY: `found` is either null or points to `entry`, which is then initialised.
     match unsafe { found.as_ref() } {
         None if error != 0 && error != libc::ENOENT => Err(io::Error::from_raw_os_error(error)),
         found => Ok(found.map(take)),
     }
 }
 
-/// The numbers of a user and of that one's group.
+/// Returns a user's UID and primary GID.
 pub(crate) fn user(name: &str) -> io::Result<Option<(u32, u32)>> {
     look_up(name, libc::getpwnam_r, |entry: &libc::passwd| (entry.pw_uid, entry.pw_gid))
 }
 
 pub(crate) fn home(name: &str) -> io::Result<Option<String>> {
     look_up(name, libc::getpwnam_r, |entry: &libc::passwd| {
-        // SAFETY: where there is one, it is a string in the room of the lookup, which outlives this call.
+        // SAFETY: a non-null `pw_dir` is a C string in the lookup's buffer, which outlives this call.
         let home = (!entry.pw_dir.is_null()).then(|| unsafe { CStr::from_ptr(entry.pw_dir) });
         home.map_or("/".into(), |home| home.to_string_lossy().into_owned())
     })
@@ -58,7 +58,7 @@ pub(crate) fn group(name: &str) -> io::Result<Option<u32>> {
     look_up(name, libc::getgrnam_r, |entry: &libc::group| entry.gr_gid)
 }
 
-/// The name that the resolver has for an address.
+/// Resolves an address to a host name.
 pub(crate) fn name_of(ip: IpAddr) -> Option<String> {
     let address = SocketAddrAny::from(SocketAddr::new(ip, 0));
     let mut name = [0u8; 1025];

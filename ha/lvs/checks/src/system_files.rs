@@ -1,4 +1,4 @@
-//! What a reader of files asks of this machine.
+//! Gives the configuration parsers access to this host.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -13,17 +13,17 @@ use crate::failure::{Failure, reason};
 use crate::script::{self, GUARDED};
 use crate::sys;
 
-/// Names of a folder that are looked at.
+/// Maximum number of entries read from a directory.
 const NAMES_MAX: usize = 65_536;
 
-/// The machine's files, names and users. Questions about names may wait for a name server.
+/// The host's files, host names and users. Name lookups may block on a name server.
 #[derive(Debug, Default)]
 pub struct SystemFiles {
-    /// The files and folders that were asked for.
+    /// The files and directories that were requested.
     pub seen: Vec<PathBuf>,
 }
 
-/// At most so many bytes of a regular file. A pipe is not waited for.
+/// Reads at most `bytes_max` bytes of a regular file. Does not block on a pipe.
 pub(crate) fn read_start(path: &str, bytes_max: usize) -> io::Result<Vec<u8>> {
     let file = File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path)?;
     if !file.metadata()?.is_file() {

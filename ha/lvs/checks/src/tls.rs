@@ -1,4 +1,4 @@
-//! The director as a client of TLS. It asks whether a server works, not who it is, unless a file names an authority.
+//! The director's TLS client. It tests whether a server works, and verifies its identity only if the configuration names a CA.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::system_files::read_start;
 
 pub(crate) async fn client(settings: &Tls, server: IpAddr) -> Answer<ClientConnection> {
     let config = if settings.authority.is_some() || settings.identity.is_some() {
-        // Read each time: certificates are renewed without a reload.
+        // Read the files for every check, because certificates are renewed without a reload.
         let settings = settings.clone();
         aside(move || config(&settings)).await?
     } else {
@@ -69,7 +69,7 @@ fn config(settings: &Tls) -> Answer<ClientConfig> {
 
 #[derive(Debug)]
 struct Judge {
-    /// None: nothing is verified, so that a certificate which the library cannot parse passes, too.
+    /// If `None`, nothing is verified, so even a certificate that the library cannot parse is accepted.
     trusted: Option<Vec<CertificateDer<'static>>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -90,7 +90,7 @@ impl ServerCertVerifier for Judge {
             roots.add_parsable_certificates(trusted.iter().cloned());
             verify_server_cert_signed_by_trust_anchor(&parsed, &roots, between, now, self.algorithms.all)?;
         }
-        // A real server's certificate has the service's name in it, not the server's address.
+        // A real server's certificate contains the service's name, not the server's address.
         if matches!(name, ServerName::DnsName(_)) {
             verify_server_name(&parsed, name)?;
         }

@@ -12,7 +12,7 @@ const VALUES: &str = "|2|3|7|255|off|on|10.0.0.7|10.0.0.7 81|224.0.0.7|ff02::7|2
     |{ eth7 }|{ other }|{ 10.0.7.0/24 dev eth7 }|{ auth_type NONE }|{ path /other }|{ url { path /other } }|{ connect_port 7 }|{ misc_path /bin/true }\
     |{ track_file other }|10.0.0.7 81 { }|10.0.0.7:81 masq|[fd00::7]:81 masq";
 
-/// Their only effect is that more files are rejected.
+/// Keywords whose only effect is that more files are rejected.
 const STRICTER: [&str; 2] = ["include_check", "unicast_fault_no_peer"];
 
 /// A valid file with one line `@@`, and the keywords that may be written there.

@@ -1,60 +1,60 @@
-//! What a reader asks of the machine.
+//! The host access that the configuration parsers need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use lvs_model::wanted::Script;
 
-/// The largest file.
+/// The maximum size of a configuration file.
 pub const FILE_BYTES_MAX: usize = 16 << 20;
 
-/// Files, names and users.
+/// Access to files, host names and users.
 pub trait Files {
-    /// A file, of which a byte more than [`FILE_BYTES_MAX`] is enough; none where there is none.
+    /// Reads a file, or returns `None` if it does not exist. Reading may stop one byte past [`FILE_BYTES_MAX`].
     fn read(&mut self, path: &str) -> Result<Option<Vec<u8>>, String>;
-    /// The names in a folder, each with whether it is a folder; none where there is no such folder.
+    /// Lists a directory's entries, each with whether it is a directory. The list is empty if the directory does not exist.
     fn list(&mut self, folder: &str) -> Result<Vec<(String, bool)>, String>;
-    /// The machine's own name.
+    /// Returns this host's name.
     fn hostname(&mut self) -> String;
-    /// The addresses of a host.
+    /// Resolves a host name to its addresses.
     fn addresses(&mut self, host: &str) -> Vec<IpAddr>;
-    /// The name of an address.
+    /// Resolves an address to a host name.
     fn name_of(&mut self, ip: IpAddr) -> Option<String>;
-    /// A variable of the environment.
+    /// Returns an environment variable.
     fn variable(&mut self, name: &str) -> Option<String>;
-    /// Whether there is such a user.
+    /// Whether the user exists.
     fn has_user(&mut self, name: &str) -> bool;
-    /// Why a script would not run.
+    /// Returns the problem with a script, if it has one.
     fn unfit(&mut self, script: &Script) -> Option<Unfit>;
-    /// Whether others than root may write a file.
+    /// Whether users other than root can write the file.
     fn is_exposed(&mut self, path: &str) -> bool;
 }
 
-/// See [`Files::unfit`].
+/// A problem with a script, as reported by [`Files::unfit`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unfit {
-    /// Its program is not there, or not executable.
+    /// The program does not exist or is not executable.
     Missing,
-    /// Its user or group is unknown, or it is not safe.
+    /// The script's user or group is unknown, or the script is unsafe.
     Refused(String),
-    /// It runs as root although others may change it.
+    /// The script runs as root although other users can change it.
     Exposed(String),
 }
 
-/// A machine that is given as values. Every program is there, unless its name has `missing` or `[` in it.
+/// An in-memory host. Every program exists, unless its name contains `missing` or `[`.
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
-    /// By their paths.
+    /// File contents by path.
     pub files: BTreeMap<String, Vec<u8>>,
-    /// Its name.
+    /// The host's name.
     pub hostname: String,
-    /// Other machines.
+    /// The names and addresses of other hosts.
     pub hosts: Vec<(String, IpAddr)>,
-    /// Its environment.
+    /// The environment variables.
     pub variables: BTreeMap<String, String>,
-    /// Besides root.
+    /// The users other than root.
     pub users: BTreeSet<String>,
-    /// The files that others than root may write.
+    /// The files that users other than root can write.
     pub exposed: BTreeSet<String>,
 }
 

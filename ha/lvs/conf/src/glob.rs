@@ -1,4 +1,4 @@
-//! Patterns of `include`: `*`, `?`, `[a-z]`, `{a,b}`.
+//! Glob patterns for `include`: `*`, `?`, `[a-z]`, `{a,b}`.
 
 use regex_lite::Regex;
 
@@ -11,7 +11,7 @@ pub(crate) fn is_pattern(text: &str) -> bool {
     text.contains(['*', '?', '['])
 }
 
-/// The patterns that its braces stand for, in their order.
+/// Expands the braces in a pattern, in order.
 pub(crate) fn alternatives(pattern: &str) -> Result<Vec<String>, String> {
     let (mut open, mut done) = (vec![pattern.to_owned()], Vec::new());
     while let Some(text) = open.pop() {
@@ -32,7 +32,7 @@ pub(crate) fn alternatives(pattern: &str) -> Result<Vec<String>, String> {
     Ok(done)
 }
 
-/// The files that a pattern without braces finds, sorted. A dot at a name's beginning must be in the pattern.
+/// Returns the files that match a pattern without braces, sorted. A leading dot in a name must be matched explicitly.
 pub(crate) fn find(pattern: &str, files: &mut dyn Files) -> Result<Vec<String>, String> {
     let parts: Vec<&str> = pattern.split('/').collect();
     let mut found = vec![String::new()];

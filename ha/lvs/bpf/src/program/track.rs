@@ -1,4 +1,4 @@
-//! A packet finds its connection, and moves it on.
+//! Finds a packet's connection and updates its state.
 
 use lvs_model::{Scheduling, State, TcpFlags};
 
@@ -8,11 +8,11 @@ use crate::asm::{Asm, At, Helper, Label, Operand, R0, R1, R2, R3, R4, R5, R7, R8
 use crate::layout::{Entry, Reply, SLOTS, ServerRow, Tally, Work, kind, verdict, way, word};
 use crate::maps::{STRIPES_MAX, entry_bytes};
 
-/// After [`Writer::find`].
+/// Valid after [`Writer::find`].
 const ENTRY: At<Entry> = R7.to();
 pub(super) const SERVER: At<ServerRow> = R8.to();
 
-/// Where a packet goes that does not go on.
+/// Jump targets for a packet that is not forwarded.
 #[derive(Clone, Copy)]
 pub(super) struct Exits {
     pub pass: Label,
@@ -30,18 +30,18 @@ impl Exits {
     }
 }
 
-/// Goes to `other` unless the packet may begin a TCP connection.
+/// Jumps to `other` unless the packet can open a TCP connection.
 fn expect_syn(a: &mut Asm, other: Label) -> &mut Asm {
     a.set(R1, OWN.flags()).and(R1, TcpFlags::SYN | TcpFlags::RST).go_if(R1.not(TcpFlags::SYN), other)
 }
 
-/// Goes to `replaced` if a client's packet is scheduled anew, though it has the connection with the word in R9.
+/// Jumps to `replaced` if a client's packet must be rescheduled, although it matches the connection whose word is in R9.
 fn consider_replacing(a: &mut Asm, replaced: Label) -> &mut Asm {
     a.block(|a, stays| {
         a.set(R2, R9).and(R2, word::STATE);
         a.when(R2.not(State::Udp as u8), |a| expect_syn(a, stays));
         a.go_if(SERVER.service().is(0), replaced);
-        // Without a state it was made for this very packet, by a program that then passed it.
+        // An entry without a state was created for this same packet, by a program that then passed it.
         a.each([State::Udp, State::None], |a, state| a.go_if(R2.is(state as u8), stays));
         a.go_if(SERVER.weight().is(0), replaced).go_if(OWN.flow().entry().serial().not(0), stays);
         a.each([State::TimeWait, State::Close], |a, state| a.go_if(R2.is(state as u8), replaced))
@@ -49,8 +49,9 @@ fn consider_replacing(a: &mut Asm, replaced: Label) -> &mut Asm {
 }
 
 impl Writer<'_> {
-    /// Finds the connection of the packet in [`OWN`], or makes one. Then [`OWN`] has a copy under the client's tuple, R7 points to the
-    /// entry, R8 to its server, and R9 is its word. With [`Scheduling::AfterFirewall`], every packet that could begin a connection is passed.
+    /// Finds or creates the connection for the packet in [`OWN`]. Afterwards, [`OWN`] holds a copy under the client's tuple, R7
+    /// points to the entry, R8 points to its server, and R9 holds its word. With [`Scheduling::AfterFirewall`], every packet that
+    /// could open a connection is passed.
     pub(super) fn find(self, a: &mut Asm, exits: Exits, scheduling: Scheduling) -> &mut Asm {
         let (flow, key) = (OWN.flow(), OWN.flow().key());
         let take = |a: &mut Asm| {
@@ -86,7 +87,7 @@ impl Writer<'_> {
         })
     }
 
-    /// R3 = the word after the packet in `work`, if it was `old`.
+    /// R3 = the word that results from applying the packet in `work` to the word `old`.
     fn next_word(self, a: &mut Asm, work: At<Work>, old: Reg) -> &mut Asm {
         a.set(R2, work.flags()).and(R2, TcpFlags::FIN | TcpFlags::SYN | TcpFlags::RST | TcpFlags::ACK);
         a.either(
@@ -101,14 +102,15 @@ impl Writer<'_> {
         a.set(R2, old).and(R2, word::SLOT | word::SHARED | word::ONCE).or(R3, R2).or(R3, word::PROLONGED)
     }
 
-    /// Lets R1 point to this processor's counters of the server of `of`.
+    /// Points R1 at this processor's counters for the server of `of`.
     pub(super) fn tally(self, a: &mut Asm, of: impl Operand, missing: Label) -> &mut Asm {
         a.call(Helper::Processor).set(R2, R0).and(R2, STRIPES_MAX - 1).mul(R2, SLOTS);
         a.set(R1, of).and(R1, word::SLOT).shr(R1, word::SLOT_AT).add(R1, R2);
         row(a, &self.maps.tallies.map, R1, R1, missing)
     }
 
-    /// Counts the packet of [`Self::find`], and steps its connection; `is_alone`: nothing interrupts the program.
+    /// Counts the packet that [`Self::find`] looked up, and updates its connection. `is_alone` means that nothing can interrupt
+    /// the program.
     pub(super) fn advance(self, a: &mut Asm, is_alone: bool) -> &mut Asm {
         let tally: At<Tally> = R1.to();
         a.block(|a, counted| {
@@ -124,7 +126,7 @@ impl Writer<'_> {
         a.block(|a, done| {
             let is_plain = [R4.lacks(word::STATE | word::ADOPTED), OWN.flow().entry().is_displaced().is(0)];
             a.all(&is_plain, |a| {
-                // Who wins instead has prolonged it, too.
+                // If the exchange fails, the winner has also extended the entry.
                 a.shr(R4, word::EXPIRY_AT)
                     .go_if(R4.is(0), done)
                     .set(R0, R9)
@@ -135,13 +137,13 @@ impl Writer<'_> {
         })
     }
 
-    /// The connection of [`FLOW`] had the word in R8.
+    /// Adjusts the server's load after the word of [`FLOW`] has changed from `old`.
     pub(super) fn recount(self, a: &mut Asm, server: At<ServerRow>, old: Reg) -> &mut Asm {
         share(a, R1, FLOW.entry().word());
         share(a, R2, old).sub(R1, R2).when(R1.not(0), |a| a.atomic_add(server.load(), R1))
     }
 
-    /// What a packet does beside prolonging its connection.
+    /// Emits the function for a packet that does more than extend its connection's lifetime.
     pub(super) fn write_step(self, a: &mut Asm) {
         let server: At<ServerRow> = R9.to();
         a.function("step", self.own.step, &[size_of::<Work>(), entry_bytes(self.family)], |a| {

@@ -1,4 +1,4 @@
-//! Probes of one question and its answer: ping, UDP, SIP, RADIUS.
+//! Probes that consist of one request and one reply: ping, UDP, SIP and RADIUS.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use crate::failure::{Answer, Failure, fail, said};
 use crate::socket::{self, Datagrams};
 use crate::stream::Stream;
 
-/// After so long a question over UDP is sent again.
+/// The retransmission interval for UDP requests.
 const AGAIN: Duration = Duration::from_secs(1);
 const PASSWORD_BYTES_MAX: usize = 128;
 
-/// Sends `question` after each `pause` until a datagram comes that `judge` takes for its answer.
+/// Sends `question`, and resends it after each `pause`, until `judge` accepts a datagram as the reply.
 pub(super) async fn exchange<T>(
     socket: &Datagrams,
     question: &[u8],
@@ -44,7 +44,7 @@ pub(super) async fn exchange<T>(
 pub(super) async fn ping(check: &Check, tries: u32, limit: Duration) -> Answer {
     let is_v4 = check.address.is_ipv4();
     let (protocol, request, reply) = if is_v4 { (ipproto::ICMP, 8, 0) } else { (ipproto::ICMPV6, 128, 129) };
-    // The first kind is for the groups of net.ipv4.ping_group_range, which leaves root out by default.
+    // Try a ping socket first. It is limited to the groups in net.ipv4.ping_group_range, which excludes root by default.
     let (socket, is_raw) = match socket::open(check, SocketType::DGRAM, Some(protocol), 0) {
         Ok(socket) => (socket, false),
         Err(_) => (socket::open(check, SocketType::RAW, Some(protocol), 0)?, true),
@@ -91,7 +91,7 @@ fn options(user: &str, transport: &str, own: SocketAddr, call: &str) -> String {
     )
 }
 
-/// None where the line is not the status of a final answer.
+/// Returns `None` unless the line is the status line of a final response.
 fn sip_status(line: &[u8]) -> Option<Answer> {
     match line.strip_prefix(b"SIP/2.0 ")? {
         [b'1', ..] => None,

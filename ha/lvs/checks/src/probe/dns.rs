@@ -1,4 +1,4 @@
-//! A question to a name server (RFC 1035 4).
+//! The DNS query probe (RFC 1035 4).
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use crate::socket::Datagrams;
 use crate::stream::Stream;
 
 const LABEL_BYTES_MAX: usize = 63;
-/// Labels and pointers of a name.
+/// Maximum number of labels and pointers in a name.
 const STEPS_MAX: usize = 256;
 const RECORDS_MAX: usize = 256;
 const CODES: [&str; 6] = ["NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED"];
@@ -82,7 +82,7 @@ fn judge(dns: &Dns, message: &[u8]) -> Answer {
     }
 }
 
-/// Takes a name, which may go on elsewhere in the message.
+/// Reads a name, following compression pointers to other parts of the message.
 fn name<'a>(message: &'a [u8], rest: &mut Fields<'a>) -> Answer<String> {
     let (mut labels, mut elsewhere) = (Vec::new(), None);
     for _ in 0..STEPS_MAX {

@@ -1,4 +1,4 @@
-//! A page (RFC 9112).
+//! The HTTP probe (RFC 9112).
 
 use lvs_model::check::{Check, Http, Text, Tls};
 use md5::{Digest, Md5};
@@ -9,10 +9,10 @@ use crate::stream::Stream;
 
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const HEADERS_MAX: usize = 256;
-/// As many as ldirectord follows.
+/// The same limit as in ldirectord.
 const REDIRECTIONS_MAX: usize = 7;
 
-/// What is asked for, and where on the server.
+/// The page to request, and how to connect to the server.
 struct Page {
     host: String,
     path: String,
@@ -99,7 +99,7 @@ async fn judge(http: &Http, head: &Head, stream: &mut Stream) -> Answer {
         return fail(format!("status {}", head.status));
     }
     let mut body = Body::default();
-    // keepalived's genhash sums chunks with their frames.
+    // keepalived's genhash includes the chunk framing in its digest.
     stream.tap = http.digest.map(|_| Md5::new());
     if !http.is_head && !matches!(head.status, 101 | 204 | 304) {
         body.read(http, head, stream).await?;
@@ -132,7 +132,7 @@ async fn search(text: &Text, body: Body) -> Answer {
 impl Body {
     async fn read(&mut self, http: &Http, head: &Head, stream: &mut Stream) -> Answer {
         if !head.is_chunked {
-            // A length that is too great is no failure for keepalived or ldirectord.
+            // Neither keepalived nor ldirectord fails a body that is shorter than its declared length.
             return self.take(http, stream, head.length.unwrap_or(usize::MAX)).await.map(drop);
         }
         loop {
@@ -148,7 +148,7 @@ impl Body {
         Ok(())
     }
 
-    /// Tells whether there were so many bytes.
+    /// Reads `length` bytes of the body. Returns false if the stream ends first.
     async fn take(&mut self, http: &Http, stream: &mut Stream, mut length: usize) -> Answer<bool> {
         while length > 0 {
             let bytes = stream.some(length).await?;
@@ -168,7 +168,7 @@ impl Body {
     }
 }
 
-/// The name and the port of `host:port`.
+/// Splits `host:port` into name and port.
 fn authority(text: &str) -> (&str, Option<u16>) {
     match text.rsplit_once(':').map(|(name, port)| (name, port.parse())) {
         Some((name, Ok(port))) => (name, Some(port)),
@@ -177,7 +177,7 @@ fn authority(text: &str) -> (&str, Option<u16>) {
 }
 
 impl Page {
-    /// Whatever a server says, a check asks no other one.
+    /// Follows a redirect. A check never connects to another server, whatever the redirect says.
     fn follow(&mut self, check: &Check, location: &str) -> Answer {
         let location = location.split('#').next().unwrap_or_default();
         let refuse = |why| said(why, location.split('?').next().unwrap_or_default().as_bytes());
@@ -190,7 +190,7 @@ impl Page {
             _ => None,
         };
         if !self.path.starts_with('/') {
-            // A proxy does the asking.
+            // The request goes through a proxy.
             return match url {
                 Some((false, rest)) => {
                     self.host = rest.split('/').next().unwrap_or_default().into();

@@ -1,4 +1,4 @@
-//! A login to an iSCSI target, and a logout (RFC 7143 6.3).
+//! The iSCSI probe: a login to a target, then a logout (RFC 7143 6.3).
 
 use iscsi::pdu::{
     BHS_LEN, Frame, LoginRequest, LoginResponse, LoginStage, LoginStatus, LogoutReason, LogoutRequest,
@@ -11,7 +11,7 @@ use super::random;
 use crate::failure::{Answer, Failure, fail};
 use crate::stream::Stream;
 
-/// Of a login, and before the answer to the logout.
+/// Maximum number of PDUs in a login, and before the logout response.
 const PDUS_MAX: usize = 16;
 
 pub(super) async fn ask(stream: &mut Stream, initiator: &str, target: Option<&str>) -> Answer {
@@ -21,9 +21,9 @@ pub(super) async fn ask(stream: &mut Stream, initiator: &str, target: Option<&st
     if let Some(target) = target {
         text.pair("TargetName", target);
     }
-    // A target that wants a secret chooses CHAP, and so need not refuse anybody.
+    // A target that requires a secret can choose CHAP, and so does not have to reject the login.
     text.pair("AuthMethod", "None,CHAP");
-    // A random ISID: with that of a session that is there, the login would end that one.
+    // Use a random ISID, because a login with the ISID of an existing session would end that session.
     let [a, b, c, d, e] = random()?;
     let mut request = LoginRequest {
         continues: false,
@@ -73,7 +73,7 @@ pub(super) async fn ask(stream: &mut Stream, initiator: &str, target: Option<&st
 fn refused(answer: &LoginResponse, has_name: bool) -> Answer {
     match answer.status {
         LoginStatus::AuthenticationFailure | LoginStatus::MovedTemporarily => Ok(()),
-        // Who asked for nothing but a sign of life has it.
+        // Without a target name, the check only tests that the portal responds, and it did.
         LoginStatus::AuthorizationFailure | LoginStatus::SessionTypeNotSupported if !has_name => Ok(()),
         status @ (LoginStatus::NotFound | LoginStatus::AuthorizationFailure) => {
             fail(format!("login: {}; the target must admit the check's initiator", status.text()))

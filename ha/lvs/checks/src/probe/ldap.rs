@@ -1,4 +1,4 @@
-//! A bind, and the search for one entry (RFC 4511).
+//! The LDAP probe: a bind, then a search for one entry (RFC 4511).
 
 use lvs_model::check::Login;
 
@@ -18,7 +18,7 @@ const UNBIND: u8 = 0x42;
 const MESSAGES_MAX: usize = 64;
 
 pub(super) async fn ask(stream: &mut Stream, login: &Login, base: &str, expect: &str) -> Answer {
-    // A name without a password would be a bind that proves nothing (RFC 4513 5.1.2).
+    // A name without a password would be an unauthenticated bind, which proves nothing (RFC 4513 5.1.2).
     let is_named = !login.user.is_empty() && !login.password.text.is_empty();
     let (user, password) =
         if is_named { (login.user.as_str(), login.password.text.as_str()) } else { ("", "") };
@@ -28,7 +28,7 @@ pub(super) async fn ask(stream: &mut Stream, login: &Login, base: &str, expect: 
         (BOUND, result) => succeeded("bind", &result)?,
         _ => return fail("it does not answer the bind"),
     }
-    // The entry itself, no aliases, no limits, with values; any class; no attributes.
+    // Base scope, no alias dereferencing, no limits, with values. Match any object class and request no attributes.
     let how = [10, 1, 0, 10, 1, 0, 2, 1, 0, 2, 1, 0, 1, 1, 0].to_vec();
     let nothing = element(SEQUENCE, &element(STRING, b"1.1"));
     let search = [element(STRING, base.as_bytes()), how, element(0x87, b"objectClass"), nothing];
@@ -65,7 +65,7 @@ fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     }
 }
 
-/// How many bytes a length has after this first one.
+/// Returns how many bytes of a length field follow its first byte.
 fn length_bytes(first: usize) -> Answer<usize> {
     match first {
         0..=0x7f => Ok(0),

@@ -1,4 +1,4 @@
-//! Dialogues of lines: mail, news, FTP.
+//! Probes for line-based protocols: mail, news and FTP.
 
 use lvs_model::check::{Check, Login};
 
@@ -6,10 +6,10 @@ use super::{TEXT_BYTES_MAX, compile, find};
 use crate::failure::{Answer, fail, said};
 use crate::stream::Stream;
 
-/// Of one reply.
+/// Maximum number of lines in one reply.
 const LINES_MAX: usize = 1000;
 
-/// The last line of a reply with a code (RFC 5321 4.2.1, RFC 959 4.2).
+/// Reads a reply with a status code, and returns its last line (RFC 5321 4.2.1, RFC 959 4.2).
 async fn reply(stream: &mut Stream) -> Answer<Vec<u8>> {
     let first = stream.line().await?;
     if first.get(3) != Some(&b'-') {
@@ -33,7 +33,7 @@ fn begins(what: &str, reply: &[u8], good: &str) -> Answer {
     if reply.starts_with(good.as_bytes()) { Ok(()) } else { said(what, reply) }
 }
 
-/// How a server takes leave does not count.
+/// Sends QUIT. The server's response does not affect the verdict.
 async fn quit(stream: &mut Stream) -> Answer {
     let _ = command(stream, "QUIT").await;
     Ok(())
@@ -73,7 +73,7 @@ pub(super) async fn imap(stream: &mut Stream, login: &Login) -> Answer {
             let quoted = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"");
             let line = format!("LOGIN \"{}\" \"{}\"", quoted(&login.user), quoted(&login.password.text));
             let answer = tagged(stream, &line).await?;
-            // No more than its status: it may repeat the password as that was quoted.
+            // Quote only the status, because the server may echo the password in its escaped form.
             begins("LOGIN", answer.split(|byte| *byte == b'"').next().unwrap_or_default(), "OK")?;
         }
     }
@@ -110,7 +110,7 @@ pub(super) async fn ftp(
     let Some(port) = data_port(&String::from_utf8_lossy(&answer)) else {
         return said("passive mode", &answer);
     };
-    // To the server itself, whichever address it names: that is the virtual one, as a rule.
+    // Connect to the real server and ignore the address in its reply, which is usually the virtual address.
     let mut data = Stream::connect(check, port, None).await?;
     begins("RETR", &command(stream, &format!("RETR {path}")).await?, "1")?;
     let mut file = Vec::new();

@@ -1,4 +1,4 @@
-//! Probes that ask the director's own scripts and files.
+//! Probes that use scripts and files on the director.
 
 use std::io;
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::system_files::read_start;
 const NUMBER_BYTES_MAX: usize = 128;
 
 pub(super) async fn script(script: &Script, sets_weight: bool, limit: Duration) -> Answer<Option<u32>> {
-    // A check that is given up drops this, and its script is killed.
+    // If the check is cancelled, this is dropped and the script is killed.
     let wanted = Arc::new(());
     let (script, witness) = (script.clone(), Arc::downgrade(&wanted));
     match aside(move || crate::script::run(&script, limit, || witness.strong_count() > 0)).await? {

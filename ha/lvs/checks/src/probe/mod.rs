@@ -1,4 +1,4 @@
-//! What each probe says and wants to hear.
+//! The probes: what each sends and which reply it expects.
 
 mod datagram;
 mod dns;
@@ -20,12 +20,12 @@ use crate::rhythm::Outcome;
 use crate::socket;
 use crate::stream::Stream;
 
-/// What is searched of a page or a file.
+/// Maximum number of bytes searched in a page or a file.
 const TEXT_BYTES_MAX: usize = 1 << 20;
 /// A longer text is searched on another thread.
 const SHORT_BYTES_MAX: usize = 2048;
 
-/// Makes a check that has passed so many times in a row.
+/// Runs a check that has passed `successes` times in a row.
 pub(crate) async fn run(check: &Check, successes: u32) -> Outcome {
     let probe = match &check.probe {
         Probe::Seldom(probe, between) if successes.is_multiple_of(between.saturating_add(1)) => probe,
@@ -107,9 +107,9 @@ async fn within<T>(limit: Duration, work: impl Future<Output = Answer<T>>) -> An
     tokio::time::timeout(limit, work).await.unwrap_or_else(late)
 }
 
-/// Does what may wait or compute for long on another thread.
+/// Runs blocking or CPU-intensive work on another thread.
 pub(crate) async fn aside<T: Send + 'static>(work: impl FnOnce() -> Answer<T> + Send + 'static) -> Answer<T> {
-    // tokio panics where the system gives it no thread.
+    // tokio panics if the system cannot create a thread.
     let begun = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| tokio::task::spawn_blocking(work)));
     let task = begun.map_err(|_| Failure::Own("no thread".into()))?;
     task.await.map_err(|error| Failure::Own(error.to_string()))?
@@ -119,7 +119,7 @@ fn compile(pattern: &str) -> Answer<Regex> {
     Regex::new(pattern).map_err(|error| Failure::Own(error.to_string()))
 }
 
-/// Where `pattern` is first found, from the byte `from` on.
+/// Returns the offset of the first match of `pattern` at or after byte `from`.
 async fn find(pattern: &str, text: Vec<u8>, from: usize) -> Answer<Option<usize>> {
     let (pattern, is_short) = (compile(pattern)?, text.len() <= SHORT_BYTES_MAX);
     let search = move || {
@@ -143,7 +143,7 @@ fn xor(a: &[u8], b: &[u8]) -> Vec<u8> {
     a.iter().zip(b).map(|(a, b)| a ^ b).collect()
 }
 
-/// What is left of a binary answer.
+/// The unread part of a binary reply.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -155,12 +155,12 @@ impl<'a> Fields<'a> {
         Ok(first)
     }
 
-    /// A number of so many bytes, the highest first.
+    /// Reads a big-endian number of `length` bytes.
     fn number(&mut self, length: usize) -> Answer<usize> {
         Ok(self.bytes(length)?.iter().fold(0, |all, byte| all << 8 | usize::from(*byte)))
     }
 
-    /// Up to a zero, or the end.
+    /// Reads up to a NUL byte or the end.
     fn string(&mut self) -> &'a [u8] {
         let mut parts = self.0.splitn(2, |byte| *byte == 0);
         let string = parts.next().unwrap_or_default();

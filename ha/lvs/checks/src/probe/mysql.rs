@@ -1,4 +1,4 @@
-//! A login to MySQL or MariaDB, and a query.
+//! The MySQL and MariaDB probe: a login, then a query.
 
 use lvs_model::check::{Query, Tls};
 use sha1::{Digest, Sha1};
@@ -56,7 +56,7 @@ pub(super) async fn ask(stream: &mut Stream, query: &Query) -> Answer {
     log_in(&mut packets, query).await?;
     packets.command(3, &query.text).await?;
     let has_rows = match &packets.receive().await?[..] {
-        // No table, but how many rows were changed.
+        // There is no result set, only the number of affected rows.
         [0, changed, ..] => *changed != 0,
         [0xfb, ..] => return fail("it asks for a file"),
         _ => {
@@ -68,7 +68,7 @@ pub(super) async fn ask(stream: &mut Stream, query: &Query) -> Answer {
     if has_rows { Ok(()) } else { fail("the query gives no row") }
 }
 
-/// The packets up to an EOF.
+/// Counts the packets before the next EOF packet.
 async fn count(packets: &mut Packets<'_>) -> Answer<usize> {
     let mut count = 0;
     loop {
@@ -79,7 +79,7 @@ async fn count(packets: &mut Packets<'_>) -> Answer<usize> {
     }
 }
 
-/// What the server can, its nonce, and the method that it proposes.
+/// Parses the server's capabilities, its nonce and its proposed authentication method.
 fn greeting(packet: &[u8]) -> Answer<(u32, Vec<u8>, &[u8])> {
     let mut rest = Fields(packet);
     if rest.number(1)? != 10 {
@@ -138,7 +138,7 @@ async fn log_in(packets: &mut Packets<'_>, query: &Query) -> Answer {
                 let method = rest.string();
                 packets.send(&proof(method, password, rest.0)?).await?;
             }
-            // caching_sha2_password has the password in its cache, or wants it.
+            // caching_sha2_password either found the password in its cache or requests the full password.
             [1, 3] => {}
             [1, 4] if flags & SSL != 0 => packets.send(&[password.as_bytes(), &[0]].concat()).await?,
             [1, 4] => return fail("it wants the password itself, and offers no TLS for that"),

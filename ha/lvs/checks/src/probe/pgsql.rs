@@ -1,4 +1,4 @@
-//! A login to PostgreSQL, and a query (version 3.0 of its protocol).
+//! The PostgreSQL probe: a login, then a query (protocol version 3.0).
 
 use hmac::{Hmac, KeyInit, Mac};
 use iscsi::text::value::{Base64, binary};
@@ -33,7 +33,7 @@ pub(super) async fn ask(stream: &mut Stream, query: &Query) -> Answer {
     loop {
         match receive(stream).await? {
             (b'D', _) => has_rows = true,
-            // `UPDATE 3`
+            // A command tag such as `UPDATE 3`.
             (b'C', tag) => {
                 let tag = String::from_utf8_lossy(Fields(&tag).string()).into_owned();
                 has_rows |=
@@ -61,7 +61,7 @@ async fn receive(stream: &mut Stream) -> Answer<(u8, Vec<u8>)> {
     Ok((kind, content))
 }
 
-/// What the server wants next, and its data for that.
+/// Reads the server's next authentication request and its data.
 async fn request(stream: &mut Stream) -> Answer<(usize, Vec<u8>)> {
     let (b'R', content) = receive(stream).await? else { return fail("it does not answer the login") };
     let mut rest = Fields(&content);
@@ -94,7 +94,7 @@ fn hmac(key: &[u8], text: &[u8]) -> Answer<Vec<u8>> {
     Ok(mac.finalize().into_bytes().to_vec())
 }
 
-/// iSCSI's, without its `0b`.
+/// Uses the iSCSI Base64 encoder and strips its `0b` prefix.
 fn base64(bytes: &[u8]) -> String {
     Base64(bytes).to_string().split_off(2)
 }
