@@ -1,7 +1,7 @@
-//! keepalived.conf and ldirectord.cf, read with the defaults of those programs.
+//! Parsers for keepalived.conf and ldirectord.cf, with the same defaults as those programs.
 //!
-//! A word that nobody knows is an error. One that means nothing here is a notice, said once. One that cannot be honoured and
-//! decides where traffic goes, or what a check finds, is an error that names the way around.
+//! An unknown keyword is an error. A keyword that has no effect here produces one notice. An unsupported keyword that would
+//! affect where traffic goes, or the result of a check, is an error that names a workaround.
 
 #[cfg(test)]
 mod audit;
@@ -20,7 +20,7 @@ use lvs_model::wanted::Wanted;
 pub use files::{FILE_BYTES_MAX, Files, Memory, Unfit};
 pub use problem::Error;
 
-/// Reads a file with what it includes: ldirectord's if its name ends in `.cf`, else keepalived's.
+/// Parses a file and its includes. The format is ldirectord's if the name ends in `.cf`, and keepalived's otherwise.
 pub fn read(path: &str, files: &mut dyn Files) -> Result<Wanted, Error> {
     let whole = problem::Place::whole(path);
     let text = text::read(path, files).map_err(|why| whole.error(why))?;

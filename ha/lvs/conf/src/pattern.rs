@@ -1,11 +1,12 @@
-//! Perl's regular expressions as those of the checks, which search in linear time and so know no look-around or back-reference.
+//! Translates Perl regular expressions for the checks' regex engine, which runs in linear time and so supports neither
+//! look-around nor back-references.
 
 use regex_lite::Regex;
 
-/// Perl's `$` also stands before a last newline.
+/// Perl's `$` also matches before a final newline.
 const END: &str = r"(?:\n?\z)";
 
-/// `flags` are letters of `(?imsxU)`.
+/// Translates `perl`. `flags` are letters from `(?imsxU)`.
 pub(crate) fn translate(perl: &str, flags: &str) -> Result<String, String> {
     let mut out = if flags.is_empty() { String::new() } else { format!("(?{flags})") };
     let is_multiline = flags.contains('m')
@@ -39,7 +40,7 @@ fn take(rest: &mut &str) -> Option<char> {
     c
 }
 
-/// Whether `{` before this repeats something; any other is a character in Perl.
+/// Whether a `{` before `rest` starts a repetition count. In Perl, any other `{` is a literal.
 fn is_count(rest: &str) -> bool {
     rest.split_once('}').is_some_and(|(count, _)| {
         count.starts_with(|c: char| c.is_ascii_digit())
@@ -82,7 +83,7 @@ fn set(rest: &mut &str, out: &mut String) -> Result<(), String> {
                 *out += &format!("[{name}:]");
                 *rest = after;
             }
-            // Beside a class, as in `[\w-.]`, it makes no range.
+            // Next to a class, as in `[\w-.]`, a hyphen does not form a range.
             '-' if [r"\w", r"\d", r"\s"].iter().any(|class| out.ends_with(class)) => *out += r"\-",
             c @ ('[' | ']' | '&' | '~' | ' ' | '#') => *out += &format!(r"\x{{{:x}}}", u32::from(c)),
             c => out.push(c),

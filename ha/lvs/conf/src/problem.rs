@@ -1,4 +1,4 @@
-//! Errors and notices, with their places.
+//! Errors and notices, with their locations.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -8,12 +8,12 @@ use base::text::shown;
 use crate::files::Files;
 
 const NOTICES_MAX: usize = 200;
-/// Characters of a word that are repeated.
+/// Maximum number of characters quoted from a word.
 const QUOTE_MAX: usize = 60;
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 
-/// Why a file is refused.
+/// Why a file is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{place}: {message}")]
 pub struct Error {
@@ -26,7 +26,7 @@ pub struct Error {
 #[derive(Clone, Debug)]
 pub(crate) struct Place {
     pub file: Rc<str>,
-    /// From 1; 0: the whole file.
+    /// Counted from 1. 0 means the whole file.
     pub line: usize,
     pub column: usize,
 }
@@ -40,7 +40,7 @@ impl Place {
         Place { file: self.file.clone(), line, column }
     }
 
-    /// The place behind `text`, which begins here.
+    /// The location after `text`, which starts at this location.
     pub fn after(&self, text: &str) -> Place {
         self.at(self.line, self.column + text.chars().count())
     }
@@ -64,7 +64,7 @@ pub(crate) struct Notices {
 }
 
 impl Notices {
-    /// Says it at the first place only.
+    /// Records a notice. A repeated notice is reported only at its first location.
     pub fn say(&mut self, place: &Place, text: impl Into<String>) {
         let text = text.into();
         if self.lines.len() <= NOTICES_MAX && self.said.insert(text.clone()) {
@@ -73,7 +73,7 @@ impl Notices {
         }
     }
 
-    /// Who may write a file can name a script in it.
+    /// Warns if users other than root can write the file, because they could add a script to it.
     pub fn if_exposed(&mut self, path: &str, files: &mut dyn Files) {
         if files.is_exposed(path) {
             self.say(
@@ -83,7 +83,7 @@ impl Notices {
         }
     }
 
-    /// Of words that have no effect for one reason, the first is named.
+    /// Reports a keyword that has no effect. Only the first keyword for each reason is reported.
     pub fn no_effect(&mut self, place: &Place, word: &str, why: &str) {
         if self.said.insert(why.into()) {
             self.say(place, format!("{word} has no effect: {why}"));
@@ -96,7 +96,7 @@ pub(crate) fn quoted(word: &str) -> String {
     format!("\"{}{more}\"", word.chars().take(QUOTE_MAX).collect::<String>())
 }
 
-/// The end of a sentence about a word that is none of `known`.
+/// Returns a "did you mean" suffix for an error about a word that is not in `known`.
 pub(crate) fn hint<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> String {
     base::nearest(word, known).map(|near| format!("; did you mean {near}?")).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! The services of a file, and what must hold of them whichever kind of file it is.
+//! Collects a file's services, and validates them in the same way for both file formats.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -11,9 +11,9 @@ use lvs_model::{
 
 use crate::problem::{Notices, Place, Result};
 
-/// Checks of all servers, before equal ones are shared.
+/// Maximum number of checks for all servers, before identical checks are merged.
 const ALL_CHECKS_MAX: usize = 4 * ALL_SERVERS_MAX;
-/// The timeout of persistence where a file needs one and names none.
+/// The persistence timeout if a file needs one but specifies none.
 pub(crate) const PERSISTENCE_S: u32 = 360;
 
 #[derive(Default)]
@@ -98,7 +98,7 @@ pub(crate) fn persistence(
     }
 }
 
-/// Gives a server the port that packets of `key` arrive at, and sees that it can be one of `wanted`.
+/// Sets a server's port to the port at which packets for `key` arrive, and checks that the server is valid for that service.
 pub(crate) fn fit(server: &mut Server, key: ServiceKey, place: &Place, notices: &mut Notices) -> Result {
     let address = server.address;
     if Family::of(address.ip()) != key.family() && !matches!(server.forward, Forward::Tunnel(_)) {
@@ -127,7 +127,7 @@ pub(crate) fn fit(server: &mut Server, key: ServiceKey, place: &Place, notices: 
     Ok(())
 }
 
-/// Refuses a server that its service has already.
+/// Rejects a server that the service already has.
 pub(crate) fn is_new(wanted: &WantedService, server: &Server, place: &Place) -> Result {
     if wanted.servers.len() >= SERVERS_MAX {
         return Err(place.error(format!("there is room for {SERVERS_MAX} real servers of a service")));

@@ -1,12 +1,12 @@
-//! A file's bytes as text, however an editor saved them.
+//! Decodes a file into text, whatever encoding and line endings an editor used.
 
 use crate::files::{FILE_BYTES_MAX, Files};
 use crate::problem::{Place, Result};
 
-/// Of a line without its comment, and with its variables replaced.
+/// The maximum length of a line, without its comment and after variable substitution.
 pub(crate) const LINE_BYTES_MAX: usize = 8192;
 
-/// Each line ends in `\n`. What is not UTF-8 is U+FFFD: comments may be in any encoding.
+/// Reads a file and normalises its line endings to `\n`. Invalid UTF-8 becomes U+FFFD, because comments may be in any encoding.
 pub(crate) fn read(path: &str, files: &mut dyn Files) -> std::result::Result<Option<String>, String> {
     let Some(bytes) = files.read(path)? else { return Ok(None) };
     if bytes.len() > FILE_BYTES_MAX {
@@ -20,12 +20,12 @@ pub(crate) fn read(path: &str, files: &mut dyn Files) -> std::result::Result<Opt
         [0xfe, 0xff, ..] | [0, 1..=255, 0, 1..=255, ..] => utf16(u16::from_be_bytes),
         _ => String::from_utf8_lossy(&bytes).into_owned(),
     };
-    // A mark stands in the middle where files were joined, and DOS ended them with ^Z.
+    // Concatenated files can have a byte order mark in the middle, and DOS ended files with ^Z.
     let text = text.trim_end_matches('\x1a').replace('\u{feff}', "");
     Ok(Some(text.replace("\r\r\n", "\n").replace("\r\n", "\n").replace('\r', "\n")))
 }
 
-/// Refuses what cannot be meant in the part of a line that is no comment.
+/// Rejects characters that cannot be intended. `line` must not include its comment.
 pub(crate) fn check(line: &str, place: &Place) -> Result {
     if line.len() > LINE_BYTES_MAX {
         return Err(place.error(format!("the line has more than {LINE_BYTES_MAX} bytes")));

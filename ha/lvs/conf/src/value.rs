@@ -1,4 +1,4 @@
-//! Values as both kinds of files write them. An error says what would be right.
+//! Parses the values common to both file formats. An error describes what was expected.
 
 use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -11,10 +11,10 @@ use crate::problem::{hint, quoted};
 
 pub(crate) type Parsed<T> = Result<T, String>;
 
-/// The longest time of a file, as in ip_vs: 31 days.
+/// The longest duration that a file may specify: 31 days, as in ip_vs.
 pub(crate) const SECONDS_MAX: u32 = 31 * 86_400;
 pub(crate) const COUNT_MAX: u32 = 1_000_000;
-/// What the check of iSCSI calls itself.
+/// The default initiator name of the iSCSI check.
 pub(crate) const INITIATOR: &str = "iqn.2026-01.invalid.plinth:lvs-check";
 
 pub(crate) fn number<T: FromStr + PartialOrd + Display>(text: &str, range: RangeInclusive<T>) -> Parsed<T> {
@@ -24,7 +24,7 @@ pub(crate) fn number<T: FromStr + PartialOrd + Display>(text: &str, range: Range
     })
 }
 
-/// Seconds with a fraction, as milliseconds.
+/// Parses seconds with an optional fraction, and returns milliseconds.
 pub(crate) fn seconds(text: &str, least_ms: u32) -> Parsed<u32> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
     match text.parse::<f64>().map(|seconds| (seconds * 1000.0).round()) {
@@ -36,7 +36,7 @@ pub(crate) fn seconds(text: &str, least_ms: u32) -> Parsed<u32> {
     }
 }
 
-/// One of some words, in any case.
+/// Parses one of `choices`, ignoring case.
 pub(crate) fn choice<T: Copy>(text: &str, choices: &[(&str, T)]) -> Parsed<T> {
     let names = || choices.iter().map(|(name, _)| *name);
     let found = choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(text)).map(|(_, value)| *value);
@@ -72,7 +72,7 @@ fn as_number(ip: IpAddr) -> u128 {
     }
 }
 
-/// An address, and the length of its network if that is said.
+/// Parses an address with an optional prefix length.
 pub(crate) fn network(text: &str) -> Parsed<(IpAddr, u8)> {
     let Some((address, length)) = text.split_once('/') else { return ip(text).map(|ip| (ip, bits(ip))) };
     let address = ip(address)?;
@@ -84,7 +84,7 @@ pub(crate) fn network(text: &str) -> Parsed<(IpAddr, u8)> {
     }
 }
 
-/// All addresses from one to another.
+/// Returns all addresses from `first` to `last`.
 pub(crate) fn between(first: IpAddr, last: IpAddr, most: usize) -> Parsed<Vec<IpAddr>> {
     let (from, to) = (as_number(first), as_number(last));
     if first.is_ipv4() != last.is_ipv4() || to < from {
@@ -99,7 +99,7 @@ pub(crate) fn between(first: IpAddr, last: IpAddr, most: usize) -> Parsed<Vec<Ip
     Ok((from..=to).map(address).collect())
 }
 
-/// `10.0.0.1`, `10.0.0.1-9`, `10.0.0.250-10.0.1.9`, `10.0.0.8/29`, and the same in IPv6.
+/// Parses `10.0.0.1`, `10.0.0.1-9`, `10.0.0.250-10.0.1.9` or `10.0.0.8/29`, and the same forms in IPv6.
 pub(crate) fn range(text: &str, most: usize) -> Parsed<Vec<IpAddr>> {
     if let Some((first, last)) = text.split_once('-') {
         let head = first.trim_end_matches(|c: char| c.is_ascii_hexdigit());
@@ -114,7 +114,7 @@ pub(crate) fn range(text: &str, most: usize) -> Parsed<Vec<IpAddr>> {
     }
 }
 
-/// Of persistence: dotted in IPv4, a length in IPv6.
+/// Parses a persistence mask: dotted for IPv4, a prefix length for IPv6.
 pub(crate) fn mask(text: &str) -> Parsed<IpAddr> {
     let length = || number(text, 1..=128).map(|bits| Family::Inet6.mask(bits));
     let mask = text.parse::<Ipv4Addr>().map(IpAddr::from).or_else(|_| length());
@@ -155,7 +155,7 @@ pub(crate) fn interface(text: &str) -> Parsed<String> {
     }
 }
 
-/// A name that can be asked of a name server.
+/// Parses a name that is valid in a DNS query.
 pub(crate) fn domain(text: &str) -> Parsed<String> {
     let labels = text.strip_suffix('.').unwrap_or(text);
     let is_name = labels.is_empty()
@@ -163,7 +163,7 @@ pub(crate) fn domain(text: &str) -> Parsed<String> {
     if is_name { Ok(text.into()) } else { Err(format!("{} is no name of the DNS", quoted(text))) }
 }
 
-/// What TLS can tell a server of a virtual host: no address, and no port.
+/// Returns the SNI name for a virtual host. SNI allows neither an address nor a port.
 pub(crate) fn server_name(host: &str) -> Option<String> {
     let name = host.split(':').next()?.trim_end_matches('.');
     let is_label = |label: &str| {
@@ -174,7 +174,7 @@ pub(crate) fn server_name(host: &str) -> Option<String> {
     domain(name).ok().filter(|name| !is_number && name.split('.').all(is_label))
 }
 
-/// A path or a URL as it stands in a request.
+/// Percent-encodes a path or URL for a request line.
 pub(crate) fn target(text: &str) -> String {
     let byte =
         |byte: u8| if byte.is_ascii_graphic() { char::from(byte).into() } else { format!("%{byte:02X}") };
@@ -186,7 +186,7 @@ pub(crate) fn iscsi_name(text: &str) -> Parsed<String> {
     if is_name { Ok(text.into()) } else { Err(format!("{} is no iSCSI name", quoted(text))) }
 }
 
-/// An address. Like keepalived, it ignores a prefix length.
+/// Parses an address. Like keepalived, it ignores a prefix length.
 pub(crate) fn host(text: &str) -> Parsed<IpAddr> {
     if text.contains('/') { network(text).map(|(ip, _)| ip) } else { ip(text) }
 }

@@ -1,4 +1,4 @@
-//! ipvsadm and `plinth lvs`.
+//! The `ipvsadm` and `plinth lvs` commands.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

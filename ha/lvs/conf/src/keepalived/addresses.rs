@@ -1,4 +1,4 @@
-//! Lists of addresses and routes, in the words of `ip`.
+//! Parses lists of addresses and routes in the syntax of `ip`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -117,7 +117,7 @@ fn scope(text: &str) -> Parsed<u8> {
     text.parse().or_else(|_| value::choice(text, &SCOPES))
 }
 
-/// One route a line.
+/// Parses one route per line.
 pub(super) fn routes(into: &mut Vec<Route>, args: &mut Args<'_>) -> Result {
     args.list(|entry| route(entry).map(|route| into.push(route)))
 }
@@ -167,7 +167,7 @@ fn route(args: &mut Args<'_>) -> Result<Route> {
     }
 }
 
-/// None: all addresses of the route's family.
+/// Returns `None` for the default route of the route's address family.
 fn destination(text: &str) -> Parsed<Option<(IpAddr, u8)>> {
     match text {
         "default" | "any" | "all" => Ok(None),

@@ -1,4 +1,4 @@
-//! The checkers of a real server.
+//! Parses the checkers of a real server.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,7 +18,7 @@ use crate::value::{self, COUNT_MAX, INITIATOR, Parsed};
 const FILE_INTERVAL_MS: u32 = 500;
 const DATAGRAM_BYTES_MAX: u16 = 65_507;
 
-/// What a virtual server, a real server and a checker can each say; the innermost one counts.
+/// Check settings that a virtual server, a real server and a checker can each specify. The innermost value wins.
 #[derive(Clone, Default)]
 pub(super) struct Rhythm {
     interval_ms: Option<u32>,
@@ -59,7 +59,7 @@ pub(super) trait HasRhythm: AsMut<Rhythm> + Sized + 'static {
         &[("virtualhost", Set(|t, a| a.text().map(|host| t.as_mut().host = Some(host))))];
 }
 
-/// What a block of any checker says.
+/// The settings of a checker block of any kind.
 #[derive(Clone, Default)]
 pub(super) struct Draft {
     pub rhythm: Rhythm,
@@ -70,11 +70,11 @@ pub(super) struct Draft {
     urls: Vec<Http>,
     is_1_1: bool,
     has_sni: bool,
-    /// Of SNI, HELO, the DNS, an iSCSI target or a tracked file.
+    /// The SNI name, HELO name, DNS name, iSCSI target or tracked file, depending on the checker.
     name: Option<String>,
     initiator: Option<String>,
     question: Option<u16>,
-    /// `host` of old SMTP_CHECKs.
+    /// The `host` blocks of the old SMTP_CHECK syntax.
     hosts: Vec<Draft>,
     payload: Option<Vec<u8>>,
     reply: Option<Vec<(u8, u8)>>,
@@ -110,7 +110,7 @@ const HTTP: Words<Draft> = &[
     ),
     ("enable_sni", Set(|d, a| a.switch().map(|on| d.has_sni = on))),
     ("sni_name", Set(|d, a| a.parse(sni).map(|name| (d.name, d.has_sni) = (Some(name), true)))),
-    // As it is anyway.
+    // This is already the behaviour.
     ("fast_recovery tls_compliant", Set(|_, a| a.switch().map(drop))),
 ];
 
@@ -186,7 +186,7 @@ const ISCSI: Words<Draft> = &[
     ("initiator", Set(|d, a| a.parse(value::iscsi_name).map(|name| d.initiator = Some(name)))),
 ];
 
-/// Gives the probes of a block, and may set what its kind has other defaults for.
+/// Builds the probes for a checker block. It may also apply the defaults that are specific to the checker's kind.
 type Probes = fn(&Checker, &Surroundings<'_>, &mut Check) -> Result<Vec<Probe>>;
 
 pub(super) static KINDS: [(Table<Draft>, Probes); 10] = [
@@ -258,7 +258,7 @@ fn url(draft: &mut Draft, args: &mut Args<'_>) -> Result {
 }
 
 fn regex_options(url: &mut Url, args: &mut Args<'_>) -> Result {
-    // Those without a letter tune PCRE, and change nothing that is found.
+    // Options without a flag letter only tune PCRE, and do not change what matches.
     let options = [
         ("caseless", "i"),
         ("dotall", "s"),
@@ -300,7 +300,7 @@ fn statuses(text: &str) -> Parsed<(u16, u16)> {
     Ok((low, value::number(high, low..=599)?))
 }
 
-/// Hexadecimal bytes, each with the bits that are not `x`. A last digit of a word is a byte of its own.
+/// Parses hexadecimal bytes, each with a mask of the digits that are not `x`. An odd last digit of a word is a byte of its own.
 fn bytes(args: &mut Args<'_>) -> Result<Vec<(u8, u8)>> {
     let mut bytes = Vec::new();
     while let Some(text) = args.optional() {
@@ -319,14 +319,14 @@ fn bytes(args: &mut Args<'_>) -> Result<Vec<(u8, u8)>> {
     Ok(bytes)
 }
 
-/// A block of a checker.
+/// A parsed checker block.
 pub(super) struct Checker {
     kind: &'static (Table<Draft>, Probes),
     place: Place,
     pub draft: Draft,
 }
 
-/// What a checker takes from the blocks around it.
+/// The settings that a checker inherits from the enclosing blocks.
 pub(super) struct Surroundings<'a> {
     pub server: SocketAddr,
     pub weight: u32,
@@ -336,7 +336,7 @@ pub(super) struct Surroundings<'a> {
     pub definitions: &'a Definitions,
 }
 
-/// Reads the block of the checker that `args` begins with.
+/// Parses the checker block that `args` starts with.
 pub(super) fn read(into: &mut Vec<Checker>, args: &mut Args<'_>) -> Result {
     let kind = KINDS
         .iter()
@@ -380,7 +380,7 @@ impl Checker {
             check.rise = rhythm.rise.unwrap_or(check.rise);
         }
         match probes[..] {
-            // So that services on several ports share it.
+            // Clear the port, so that services on different ports share the check.
             [Probe::Ping(_) | Probe::Script { .. } | Probe::File { .. }] => check.address.set_port(0),
             _ if address.port() == 0 => {
                 return Err(self.lacks("a connect_port, since its real_server has no port"));

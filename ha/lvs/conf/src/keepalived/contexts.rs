@@ -1,13 +1,13 @@
-//! For the audit of keywords: a valid file around each kind of block.
+//! A valid file around each kind of block, for the keyword audit.
 
 use super::table::Table;
 use super::{TOP, checker, global, instance, service, tracked};
 use crate::audit::Context;
 
-/// Definitions that the blocks can name.
+/// Definitions that the blocks can refer to.
 const DEFINITIONS: &str = "vrrp_script other {;script /bin/false;};vrrp_track_file other {;file /other;};\
     vrrp_track_process other {;process x;};local_address_group other {;10.0.0.9;};";
-/// Blocks whose meaning depends on the global defaults and on the definitions that are called `used`.
+/// Blocks whose meaning depends on the global defaults and on the definitions named `used`.
 const USERS: &str = "static_ipaddress {;10.0.0.8;};virtual_server_group web {;10.0.9.1 443;};\
     vrrp_instance other {;interface eth1;virtual_router_id 8;use_vmac;preempt_delay 1;notify /bin/false;\
     virtual_ipaddress {;10.0.1.80;};track_script {;used;};track_file {;used;};track_process {;used;};};\
@@ -24,7 +24,7 @@ const SERVER: &str = "real_server 10.0.0.1 80 {;";
 const HEAVY_SERVER: &str = "real_server 10.0.0.2 80 {;weight 9;};";
 const GET: &str = "HTTP_GET {;url {;path /;};};";
 
-/// The keywords of `table` at the end of each of the unclosed `blocks`.
+/// Builds contexts that try the keywords of `table` at the end of each of the unclosed `blocks`.
 fn within<T>(table: &Table<T>, blocks: &[&[&str]]) -> Vec<Context> {
     let context = |parts: &&[&str]| {
         let open = parts.concat();

@@ -1,4 +1,4 @@
-//! `global_defs` and `SSL`.
+//! Parses the `global_defs` and `SSL` blocks.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -37,7 +37,8 @@ pub(super) struct Global {
     key: Option<String>,
 }
 
-/// What an instance may say for itself, and `global_defs` for all with `vrrp_` before it.
+/// Settings that an instance can specify for itself, and that `global_defs` can specify for all instances with the prefix
+/// `vrrp_`.
 #[derive(Clone, Default)]
 pub(super) struct Defaults {
     pub announcements: Announcements,
@@ -68,7 +69,7 @@ impl AsMut<Defaults> for Global {
     }
 }
 
-/// Words of both `global_defs` and `vrrp_instance`.
+/// Keywords common to `global_defs` and `vrrp_instance`.
 pub(super) trait HasDefaults: AsMut<Defaults> + Sized + 'static {
     const DEFAULTS: Words<Self> = &[
         ("vrrp_version version", Set(|t, a| a.number(2..=3).map(|n| t.as_mut().version = Some(n)))),
@@ -142,7 +143,7 @@ pub(super) const TABLE: Table<Global> =
     Table { name: "global_defs", parts: &[WORDS, Global::DEFAULTS, OTHERS] };
 
 const WORDS: Words<Global> = &[
-    // A name for mails and SNMP, and in every file.
+    // This name is used only for mail and SNMP. Every file has it, so it gets no notice.
     (
         "router_id lvs_id",
         Set(|_, a| {
@@ -227,7 +228,7 @@ pub(super) fn group(args: &mut Args<'_>, is_v4: bool) -> Result<IpAddr> {
     }
 }
 
-/// It has had its effect when the lines were read.
+/// Only validates the arguments. The keyword already took effect when the lines were read.
 fn include_check(_: &mut Global, args: &mut Args<'_>) -> Result {
     let kinds = [("readable", ()), ("match", ()), ("wildcard_match", ()), ("brace_match", ())];
     while args.has_more() {
@@ -286,7 +287,7 @@ impl Sync {
                     ip => return Err(args.error(format!("{ip} is no multicast group"))),
                 },
                 Some("inst") => sync.instance = Some(args.text()?),
-                // Old files have the instance and the id without their words.
+                // Old files give the instance and the ID without their keywords.
                 None if sync.instance.is_none() => sync.instance = Some(args.text()?),
                 _ => sync.id = Some(args.number(0..=255)?),
             }
@@ -341,7 +342,7 @@ fn pem(args: &mut Args<'_>, what: &str) -> Result<String> {
 }
 
 impl Global {
-    /// What `SSL` says.
+    /// Returns the TLS settings from the `SSL` block.
     pub fn tls(&self) -> Tls {
         let identity =
             self.certificate.clone().map(|chain| (chain.clone(), self.key.clone().unwrap_or(chain)));

@@ -1,4 +1,4 @@
-//! `vrrp_instance` and `vrrp_sync_group`.
+//! Parses the `vrrp_instance` and `vrrp_sync_group` blocks.
 
 use std::net::IpAddr;
 
@@ -14,7 +14,7 @@ use crate::value;
 
 pub(super) const BFD: &str = "let a BFD daemon (FRR's bfdd) keep the session, and ask it from a script";
 
-/// What instances and groups both have.
+/// Settings common to instances and sync groups.
 #[derive(Default)]
 pub(super) struct Common {
     tracks: Vec<Named>,
@@ -47,7 +47,7 @@ pub(super) struct Draft {
     is_master: Option<bool>,
     has_password: bool,
     password: Option<String>,
-    /// The name may follow from the id.
+    /// Whether `use_vmac` was given. The interface name may still have to be derived from the router ID.
     has_vmac: bool,
     /// `unicast_fault_no_peer`
     needs_peers: bool,
@@ -102,7 +102,7 @@ const WORDS: Words<Draft> = &[
     ("dont_track_primary", Set(|d, a| a.switch().map(|on| d.it.tracks_interface = !on))),
     ("notify_master_rx_lower_pri", Set(|d, a| a.script().map(|script| d.common.notify.lower_heard = script))),
     ("lvs_sync_daemon_interface", Set(|d, a| Sync::read(a).map(|sync| d.sync = Some(sync)))),
-    // As it is anyway.
+    // This is already the behaviour.
     ("accept native_ipv6 no_virtual_ipaddress", Set(|_, a| a.switch().map(drop))),
     ("no_accept", Refuse("drop the packets to the addresses with a rule of nftables")),
     (
@@ -152,7 +152,7 @@ pub(super) const AUTHENTICATION: Table<Draft> = Table {
             "auth_pass",
             Set(|d, a| {
                 let password = d.password.insert(a.text()?);
-                // Or an error would show the rest of it.
+                // Consume the remaining words, so that an error message cannot reveal the rest of the password.
                 if a.drop_rest() || password.len() > 8 {
                     a.notice("of auth_pass only the first word counts, and of that the first 8 bytes");
                 }
@@ -250,7 +250,7 @@ impl Common {
 }
 
 impl Draft {
-    /// Puts in what was said in other words or places.
+    /// Fills in the settings that come from other keywords or other blocks.
     fn settle(&mut self, global: &Global) {
         let (it, defaults) = (&mut self.it, &self.defaults);
         it.notify = std::mem::take(&mut self.common.notify);
@@ -274,7 +274,7 @@ impl Draft {
         });
     }
 
-    /// Changes what keepalived changes: the other router may be one, with the same file.
+    /// Adjusts the settings as keepalived does, because the other router may run keepalived with the same file.
     fn conform(&mut self, args: &mut Args<'_>) -> Result {
         let it = &mut self.it;
         if self.needs_peers && it.peers.is_empty() {
@@ -333,7 +333,7 @@ impl Draft {
 
 fn warn_of_weights(instance: &Instance, tracks: &[Track], place: &Place, notices: &mut Notices) {
     let name = &instance.name;
-    // A file's number can be a fault whatever its weight is.
+    // A file's value can cause a fault regardless of its weight.
     let Some(Track { what, .. }) =
         tracks.iter().find(|track| track.weight != 0 && !matches!(track.what, Tracked::File(_)))
     else {
@@ -374,7 +374,7 @@ pub(super) const GROUP: Table<GroupDraft> = Table {
     ],
 };
 
-/// Comes after all instances.
+/// Parses a sync group. Must be called after all instances have been parsed.
 pub(super) fn read_group(args: &mut Args<'_>, setup: &Setup, definitions: &Definitions) -> Result<Group> {
     let (place, name, mut draft) = (args.place(), args.text()?, GroupDraft::default());
     // The oldest files list the members without `group`.

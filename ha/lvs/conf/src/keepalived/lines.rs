@@ -1,4 +1,4 @@
-//! The lines that count: without comments, with includes, conditions, variables and loops carried out.
+//! The preprocessor: strips comments, and expands includes, conditions, variables and loops.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,13 @@ use crate::files::Files;
 use crate::problem::{Notices, Place, Result, quoted};
 use crate::{glob, text};
 
-/// Of includes, loops and variables of several lines in each other.
+/// Maximum nesting depth of includes, loops and multi-line variables.
 const DEPTH_MAX: usize = 32;
-/// Files that are asked for.
+/// Maximum number of files requested.
 const FILES_MAX: usize = 8192;
-/// Replacements in one line.
+/// Maximum number of substitutions in one line.
 const REPLACEMENTS_MAX: usize = 512;
-/// Bytes that all of it may look at; a line counts as [`LINE_COST`] more.
+/// Maximum total number of bytes processed. Each line counts as [`LINE_COST`] additional bytes.
 const WORK_MAX: usize = 32 << 20;
 const LINE_COST: usize = 32;
 const ROUNDS_MAX: i64 = 65_536;
@@ -23,9 +23,9 @@ const ROUNDS_MAX: i64 = 65_536;
 pub(super) struct Lines<'a> {
     files: &'a mut dyn Files,
     notices: &'a mut Notices,
-    /// What `@` compares with, unless the file sets `$_INSTANCE`.
+    /// The name that `@` conditions compare with, unless the file sets `$_INSTANCE`.
     host: String,
-    /// The first `@`, and whether any has named this machine.
+    /// The location of the first `@` condition, and whether any condition has named this host.
     conditions: Option<(Place, bool)>,
     variables: BTreeMap<String, String>,
     random: SeededRandom,
@@ -46,7 +46,7 @@ impl Lines<'_> {
         notices: &mut Notices,
     ) -> Result<Vec<(String, Place)>> {
         let host = files.hostname().split('.').next().unwrap_or_default().to_owned();
-        // `${_RANDOM}` differs between machines, and not between two reloads.
+        // `${_RANDOM}` differs between hosts, but is stable across reloads.
         let random =
             SeededRandom::new(host.bytes().fold(0, |all: u64, byte| all.wrapping_mul(257) ^ u64::from(byte)));
         let (conditions, variables, open, out) = Default::default();
@@ -151,7 +151,7 @@ impl Lines<'_> {
         Err(place.error("a variable has itself in its value"))
     }
 
-    /// `@NAME`, `@^NAME`
+    /// Evaluates `@NAME` or `@^NAME`.
     fn holds(&mut self, condition: &str, place: &Place) -> bool {
         let name = condition.trim_start_matches('^');
         let is_own = name == self.variables.get("_INSTANCE").unwrap_or(&self.host);
@@ -222,7 +222,7 @@ impl Lines<'_> {
         Ok(())
     }
 
-    /// The line with its first known variable replaced.
+    /// Returns the line with its first known variable substituted.
     fn replace_one(&mut self, line: &str, place: &Place) -> Result<Option<String>> {
         for (at, _) in line.match_indices('$') {
             let after = &line[at + 1..];
@@ -265,7 +265,7 @@ impl Lines<'_> {
         }))
     }
 
-    /// `~SEQ(..) LINE`, `~SEQx(..) LINE`, `~LST(..) LINE`
+    /// Expands `~SEQ(..) LINE`, `~SEQx(..) LINE` or `~LST(..) LINE`.
     fn repeat(&mut self, line: &str, place: &Place, depth: usize) -> Result {
         let wrong = || {
             place
@@ -327,12 +327,12 @@ fn is_name(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
-/// `$NAME=VALUE`
+/// Parses `$NAME=VALUE`.
 fn definition(line: &str) -> Option<(&str, &str)> {
     line.strip_prefix('$')?.split_once('=').filter(|(name, _)| is_name(name))
 }
 
-/// The name, and then a row for each value.
+/// Returns a row with the variable's name, followed by a row for each value.
 fn sequence(inside: &str, is_hex: bool) -> Option<Vec<Vec<String>>> {
     let mut parts = inside.split(',').map(str::trim);
     let name = parts.next()?;
@@ -353,7 +353,7 @@ fn sequence(inside: &str, is_hex: bool) -> Option<Vec<Vec<String>>> {
     Some([name.to_owned()].into_iter().chain(values).map(|one| vec![one]).collect())
 }
 
-/// The names, and then the rows of their values.
+/// Returns a row of variable names, followed by the rows of their values.
 fn list(inside: &str) -> Vec<Vec<String>> {
     let cells = |row: &str| row.split(',').map(|cell| cell.trim().to_owned()).collect::<Vec<_>>();
     if inside.trim_start().starts_with('{') {

@@ -1,4 +1,4 @@
-//! keepalived.conf: its lines, their words and blocks, and what each word means by the table of its block.
+//! Parses keepalived.conf: first into lines, then into words and blocks, and finally by each block's keyword table.
 
 mod addresses;
 mod checker;
@@ -27,7 +27,7 @@ use crate::files::Files;
 use crate::problem::{Error, Notices, Place, Result};
 use crate::services::Services;
 
-/// As whom scripts run, if there is such a user and the file names no other.
+/// The user that scripts run as, if this user exists and the file names no other.
 const SCRIPT_USER: &str = "keepalived_script";
 
 #[derive(Default)]
@@ -70,7 +70,7 @@ const TOP: Table<File> = Table {
     ]],
 };
 
-/// Blocks are read after those that they can name, wherever they stand.
+/// Orders the blocks so that each is parsed after those that it can refer to, regardless of its position in the file.
 fn rank(line: &tree::Line) -> u8 {
     match line.words.first().map_or("", |word| &word.raw) {
         "vrrp_script" => 1,
@@ -119,7 +119,7 @@ pub(crate) fn read(path: &str, text: &str, files: &mut dyn Files) -> Result<Want
     Ok(Wanted { services: services.all, vrrp: setup, sync, timeouts, reloads_itself: false, notices })
 }
 
-/// An error that begins with the place of an instance or a group, if it has one.
+/// Builds an error from a message that may start with the location of an instance or a group.
 fn placed(path: &str, text: &str) -> Error {
     match text.find(": vrrp_") {
         Some(at) => Error { place: text[..at].into(), ..Place::whole(path).error(&text[at + 2..]) },

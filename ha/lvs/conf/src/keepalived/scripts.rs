@@ -1,4 +1,5 @@
-//! Scripts that bring about a failover by stopping keepalived, as many guides teach. With no keepalived they do nothing.
+//! Detects scripts that trigger a failover by stopping keepalived, as many guides recommend. Without keepalived, such scripts
+//! have no effect.
 
 use std::collections::BTreeMap;
 
@@ -6,16 +7,16 @@ use lvs_model::wanted::Script;
 
 use crate::files::Files;
 
-/// Files that are looked into.
+/// Maximum number of files inspected.
 const FILES_MAX: usize = 64;
 const TEXT_BYTES_MAX: usize = 64 << 10;
 
-/// The verdict on each file.
+/// The cached result for each file.
 #[derive(Default)]
 pub(super) struct Scripts(BTreeMap<String, bool>);
 
 impl Scripts {
-    /// By its words, or by the text of the first two: the first may be a shell.
+    /// Checks the command line, and the contents of the files named by its first two words, because the first may be a shell.
     pub fn ends_keepalived(&mut self, script: &Script, files: &mut dyn Files) -> bool {
         let mut paths = script.words.iter().take(2).filter(|word| word.starts_with('/'));
         is_ending(&script.words.join(" ")) || paths.any(|path| self.of_file(path, files))

@@ -1,4 +1,4 @@
-//! `virtual_server` with its real servers, and the groups that it names.
+//! Parses `virtual_server` blocks with their real servers, and the groups that they refer to.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -19,11 +19,11 @@ use crate::problem::{Notices, Place, Result, hint};
 use crate::services::{self, PERSISTENCE_S, Services};
 use crate::value::{self, SECONDS_MAX};
 
-/// Of one real server.
+/// Maximum number of checks per real server.
 const CHECKS_MAX: usize = 64;
 const FAMILIES: [(&str, Family); 2] = [("inet", Family::Inet), ("inet6", Family::Inet6)];
 
-/// What a virtual server is for, before its protocol is known.
+/// The address or firewall mark of a virtual server, before its protocol is known.
 #[derive(Clone, Copy)]
 enum Entry {
     Address(SocketAddr),
@@ -37,7 +37,7 @@ pub(super) struct Groups {
 }
 
 impl Groups {
-    /// `virtual_server_group`
+    /// Parses a `virtual_server_group` block.
     pub fn read(&mut self, args: &mut Args<'_>) -> Result {
         let (name, mut entries) = (args.text()?, Vec::new());
         args.list(|args| {
@@ -61,7 +61,7 @@ impl Groups {
         self.entries.insert(name, entries).map_or(Ok(()), |_| Err(args.error("that name is taken")))
     }
 
-    /// `local_address_group`, as the keepaliveds with full NAT have it.
+    /// Parses a `local_address_group` block, as in the keepalived variants that support full NAT.
     pub fn read_local(&mut self, args: &mut Args<'_>) -> Result {
         let (name, mut all) = (args.text()?, Vec::new());
         args.list(|entry| local_addresses(&mut all, entry))?;
@@ -91,7 +91,7 @@ fn named<'a, T>(all: &'a BTreeMap<String, T>, name: &str, what: &str, place: &Pl
     })
 }
 
-/// What a virtual server says for its real servers, and each of these for itself.
+/// Settings that a virtual server provides for its real servers, and that each real server can override.
 #[derive(Default)]
 pub(super) struct Inherited {
     rhythm: Rhythm,
@@ -306,7 +306,7 @@ fn forward(args: &mut Args<'_>) -> Result<Option<Forward>> {
     })))
 }
 
-/// What a virtual server takes from the rest of the file.
+/// The settings that a virtual server takes from the rest of the file.
 pub(super) struct Rest<'a> {
     pub global: &'a Global,
     pub groups: &'a Groups,
@@ -399,7 +399,7 @@ impl Virtual {
         }
     }
 
-    /// Without its real servers.
+    /// Builds the service without its real servers.
     fn service(&self, key: ServiceKey, place: &Place, notices: &mut Notices) -> Result<WantedService> {
         let mut timeout_s =
             self.persistence_s.or(self.mask.map(|_| PERSISTENCE_S)).filter(|seconds| *seconds > 0);
@@ -447,7 +447,7 @@ impl Virtual {
             place,
             notices,
         )?;
-        // Checks go to the port that is written, also where packets do not.
+        // Checks use the configured port, even if packets go to a different port.
         let checked = if address.port() == 0 { server.address } else { address };
         let (rhythm, tls) = (real.own.rhythm.or(&self.own.rhythm), &rest.global.tls());
         let around =

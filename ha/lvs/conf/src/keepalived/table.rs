@@ -1,4 +1,4 @@
-//! Tables of words, and how the lines of a block are read by one.
+//! Keyword tables, and the parser that applies a table to the lines of a block.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -13,20 +13,20 @@ use crate::files::{Files, Unfit};
 use crate::problem::{Error, Notices, Place, Result, hint, quoted};
 use crate::value::{self, Parsed};
 
-/// What becomes of a word.
+/// How a keyword is handled.
 pub(super) enum Do<T> {
-    /// It takes its values.
+    /// The function parses the keyword's values.
     Set(fn(&mut T, &mut Args<'_>) -> Result),
-    /// Nothing, for this reason.
+    /// The keyword has no effect, for the given reason.
     Skip(&'static str),
-    /// The file is refused, with this way around.
+    /// The file is rejected, with the given workaround.
     Refuse(&'static str),
 }
 
-/// Spellings with spaces between them, and what they do.
+/// Pairs of space-separated spellings and their handling.
 pub(super) type Words<T> = &'static [(&'static str, Do<T>)];
 
-/// The words of a kind of block.
+/// The keywords of one kind of block.
 pub(super) struct Table<T: 'static> {
     pub name: &'static str,
     pub parts: &'static [Words<T>],
@@ -37,7 +37,7 @@ impl<T> Table<T> {
         self.parts.iter().copied().flatten().flat_map(|(names, _)| names.split(' '))
     }
 
-    /// Its name, if it has that word.
+    /// Returns the table's name if it contains `word`.
     pub fn home_of(&self, word: &str) -> Option<&'static str> {
         self.find(word).map(|_| self.name)
     }
@@ -47,7 +47,7 @@ impl<T> Table<T> {
         self.parts.iter().copied().flatten().find(|(names, _)| has(names)).map(|(_, action)| action)
     }
 
-    /// Reads lines. Several statements may share one.
+    /// Parses `lines`. A line may contain several statements.
     pub fn read<'l>(
         &self,
         lines: impl IntoIterator<Item = &'l Line>,
@@ -95,20 +95,20 @@ impl<T> Table<T> {
     }
 }
 
-/// What all blocks of a file share.
+/// Parser state shared by all blocks of a file.
 pub(super) struct Reader {
     pub notices: Notices,
-    /// As whom scripts run, and how safely.
+    /// The default user and security settings for scripts.
     pub script: Script,
     pub scripts: Scripts,
-    /// The block in which a word has a meaning.
+    /// Returns the block in which a keyword is valid.
     pub home_of: fn(&str) -> Option<&'static str>,
 }
 
-/// What follows a word.
+/// The arguments and block that follow a keyword.
 pub(super) struct Args<'a> {
     pub word: &'a Word,
-    /// The value that was taken last.
+    /// The most recently consumed value.
     last: &'a Word,
     rest: &'a [Word],
     block: Option<&'a [Line]>,
@@ -138,11 +138,11 @@ impl<'a> Args<'a> {
         }
     }
 
-    /// The statement has no effect.
+    /// Skips the statement, with a notice that it has no effect.
     pub fn skip(&mut self, why: &str) -> Result {
         self.reader.notices.no_effect(&self.word.place, &self.word.raw, why);
         self.drop_rest();
-        // A lost `}` must not make the rest of the file a part of what is skipped.
+        // A missing `}` must not cause the rest of the file to be skipped.
         let mut inside = self
             .block
             .take_if(|_| self.rest.is_empty())
@@ -155,7 +155,7 @@ impl<'a> Args<'a> {
         }
     }
 
-    /// The statement cannot be honoured; an empty block asks for nothing.
+    /// Rejects an unsupported statement. An empty block is accepted, because it requests nothing.
     pub fn refuse(&mut self, way: &str) -> Result {
         match self.block.take_if(|lines| lines.is_empty() && self.rest.is_empty()) {
             Some(_) => Ok(()),
@@ -163,12 +163,12 @@ impl<'a> Args<'a> {
         }
     }
 
-    /// Tells whether there were more values.
+    /// Discards the remaining values, and returns whether there were any.
     pub fn drop_rest(&mut self) -> bool {
         std::iter::from_fn(|| self.optional()).count() > 0
     }
 
-    /// About the value that was taken last.
+    /// Builds an error located at the most recently consumed value.
     pub fn error(&self, why: impl Display) -> Error {
         self.last.place.error(format!("{}: {why}", self.word.raw))
     }
@@ -187,7 +187,7 @@ impl<'a> Args<'a> {
         Ok(word)
     }
 
-    /// Whether a value follows, and not the next statement.
+    /// Whether the next word is a value rather than the next statement.
     pub fn has_more(&self) -> bool {
         self.rest.first().is_some_and(|word| !(self.is_word)(&word.raw) && !word.is_remark())
     }
@@ -196,13 +196,13 @@ impl<'a> Args<'a> {
         self.has_more().then(|| self.text().ok())?
     }
 
-    /// Takes the next value if it is one of these.
+    /// Consumes the next value if it is one of `names`.
     pub fn one_of(&mut self, names: &[&'static str]) -> Option<&'static str> {
         let name = names.iter().find(|name| self.rest.first().is_some_and(|word| word.raw == **name))?;
         self.take().ok().map(|_| *name)
     }
 
-    /// Takes the next value if `parse` has a use for it.
+    /// Consumes the next value if `parse` accepts it.
     pub fn maybe<T>(&mut self, parse: impl FnOnce(&str) -> Parsed<T>) -> Option<T> {
         let value = parse(&self.rest.first()?.text()).ok()?;
         self.take().ok().map(|_| value)
@@ -220,7 +220,7 @@ impl<'a> Args<'a> {
         self.parse(|text| value::number(text, range))
     }
 
-    /// As milliseconds.
+    /// Parses seconds and returns milliseconds.
     pub fn seconds(&mut self, least_ms: u32) -> Result<u32> {
         self.parse(|text| value::seconds(text, least_ms))
     }
@@ -229,8 +229,8 @@ impl<'a> Args<'a> {
         self.parse(|text| value::choice(text, choices))
     }
 
-    /// Takes the next value if it is one of these in other letters. keepalived does not know it then, and the file has been
-    /// working without the statement.
+    /// Consumes the next value if it differs from one of `names` only in case. keepalived does not recognise such a value, so the
+    /// file has been working without the statement.
     pub fn is_miscased(&mut self, names: &[&str]) -> bool {
         let of = |text: &str| names.iter().find(|name| name.eq_ignore_ascii_case(text) && **name != text);
         let Some(name) = self.maybe(|text| of(text).ok_or_else(String::new)) else { return false };
@@ -240,7 +240,7 @@ impl<'a> Args<'a> {
         true
     }
 
-    /// In a list: whether no value of this line is taken yet.
+    /// In a list, whether no value of the current line has been consumed yet.
     pub fn begins_line(&self) -> bool {
         std::ptr::eq(self.last, self.word)
     }
@@ -249,22 +249,22 @@ impl<'a> Args<'a> {
         self.parse(value::host)
     }
 
-    /// 0 where none follows.
+    /// Parses an optional port, and returns 0 if there is none.
     pub fn port(&mut self) -> Result<u16> {
         if self.has_more() { self.number(0..=u16::MAX) } else { Ok(0) }
     }
 
-    /// On, unless a value says otherwise.
+    /// Parses an optional boolean, which defaults to on.
     pub fn switch(&mut self) -> Result<bool> {
         if self.has_more() { self.parse(value::switch) } else { Ok(true) }
     }
 
-    /// `WEIGHT [reverse|noreverse]`
+    /// Parses `WEIGHT [reverse|noreverse]`.
     pub fn weight(&mut self, most: i32) -> Result<(i32, Option<bool>)> {
         Ok((self.number(-most..=most)?, self.one_of(&["reverse", "noreverse"]).map(|word| word == "reverse")))
     }
 
-    /// A program with its arguments, in one value.
+    /// Parses one value as a program and its arguments.
     pub fn command(&mut self) -> Result<Script> {
         let command = tree::split(&self.take()?.raw).and_then(|words| tree::split(&words.join(" ")));
         match command.ok_or_else(|| self.error("a quote is not closed"))? {
@@ -273,7 +273,7 @@ impl<'a> Args<'a> {
         }
     }
 
-    /// `USER [[:]GROUP]`
+    /// Parses `USER [[:]GROUP]`.
     pub fn user(&mut self) -> Result<(Option<String>, Option<String>)> {
         let (user, group) = (self.text()?, self.optional().unwrap_or_default());
         if group.starts_with(':') {
@@ -282,7 +282,7 @@ impl<'a> Args<'a> {
         Ok((Some(user), Some(group.trim_start_matches(':').to_owned()).filter(|group| !group.is_empty())))
     }
 
-    /// `COMMAND [USER [GROUP]]`
+    /// Parses `COMMAND [USER [GROUP]]`.
     pub fn script(&mut self) -> Result<Option<Script>> {
         let mut script = self.command()?;
         if self.has_more() {
@@ -291,7 +291,7 @@ impl<'a> Args<'a> {
         self.vet(&script).map(|()| Some(script))
     }
 
-    /// Says what stands in a script's way.
+    /// Reports any problems with a script, as an error or as notices.
     pub fn vet(&mut self, script: &Script) -> Result {
         let program = script.words.first().map_or("", String::as_str);
         let is_operator = |word: &String| {
@@ -337,12 +337,12 @@ impl<'a> Args<'a> {
         self.block.is_some() && self.rest.is_empty()
     }
 
-    /// Reads its block.
+    /// Parses the keyword's block.
     pub fn block<T>(&mut self, table: &Table<T>, into: &mut T) -> Result {
         table.read(self.lines()?, into, self.files, self.reader)
     }
 
-    /// The same, where a line may also be names that `is_name` knows. Gives these.
+    /// Like `block`, but a line may also consist of names that `is_name` accepts. Returns those names.
     pub fn block_with_names<T>(
         &mut self,
         table: &Table<T>,
@@ -356,7 +356,7 @@ impl<'a> Args<'a> {
         Ok(names.iter().flat_map(|line| &line.words).map(Word::text).collect())
     }
 
-    /// Reads a block that is a list: `entry` takes the words of one, and a line may have several.
+    /// Parses a block that is a list. `entry` consumes the words of one entry, and a line may hold several entries.
     pub fn list(&mut self, mut entry: impl FnMut(&mut Args<'_>) -> Result) -> Result {
         for line in self.lines()? {
             let (word, rest, block) = (self.word, &line.words[..], line.block.as_deref());
@@ -379,7 +379,7 @@ impl<'a> Args<'a> {
         Ok(())
     }
 
-    /// The place of the value that was taken last.
+    /// The location of the most recently consumed value.
     pub fn last_place(&self) -> Place {
         self.last.place.clone()
     }

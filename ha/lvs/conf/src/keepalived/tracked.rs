@@ -1,4 +1,5 @@
-//! What instances and servers track: `vrrp_script`, `track_file`, `vrrp_track_process`, and the lists that name them.
+//! Parses the objects that instances and servers track (`vrrp_script`, `track_file`, `vrrp_track_process`), and the lists that
+//! refer to them.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use super::table::{Args, Table};
 use crate::problem::{Error, Notices, Place, Result, hint};
 use crate::value::{self, COUNT_MAX};
 
-/// Of a priority.
+/// The maximum weight, which is added to a priority.
 const WEIGHT_MAX: i32 = 254;
 
 /// All definitions, each with its weight and whether that is reversed.
@@ -45,7 +46,7 @@ pub(super) const SCRIPT: Table<Draft<TrackedScript>> = Table {
     ]],
 };
 
-/// Of `script` and `misc_path`.
+/// Parses the value of `script` or `misc_path`.
 pub(super) fn command(args: &mut Args<'_>) -> Result<Script> {
     let script = args.command()?;
     match args.optional() {
@@ -147,7 +148,7 @@ impl Definitions {
     pub fn process(&mut self, args: &mut Args<'_>) -> Result {
         let (name, Draft { mut it, .. }) =
             self.draft(args, Tracked::Process, &PROCESS, TrackedProcess::new(Vec::new()))?;
-        // With `quorum_max 0` none may run.
+        // `quorum_max 0` means that no such process may run.
         it.quorum = if it.quorum_max == 0 && it.quorum == 1 { 0 } else { it.quorum };
         if it.words.is_empty() || it.quorum > it.quorum_max {
             return Err(args.error("it needs a process, and a quorum that is not above quorum_max"));
@@ -160,7 +161,7 @@ impl Definitions {
         Ok(())
     }
 
-    /// With the definition's weight where it has none of its own.
+    /// Resolves a reference to a definition. If the reference has no weight, the definition's weight applies.
     pub fn resolve(&self, named: &Named) -> Result<Track> {
         if let Some(error) = self.unusable.get(&named.what) {
             return Err(error.clone());
@@ -183,7 +184,7 @@ impl Definitions {
         Ok(Track { what: named.what.clone(), weight, is_reversed: reverse.unwrap_or(is_reversed) })
     }
 
-    /// Gives `setup` those that its instances and groups track.
+    /// Moves the definitions that its instances and groups track into `setup`.
     pub fn hand_over(mut self, setup: &mut Setup, notices: &mut Notices) {
         let tracks = setup
             .instances
@@ -211,7 +212,7 @@ fn name_of(what: &Tracked) -> &str {
     name
 }
 
-/// An entry of `track_script` or its like.
+/// An entry of `track_script` or a similar list.
 pub(super) struct Named {
     pub what: Tracked,
     pub weight: Option<(i32, Option<bool>)>,

@@ -1,4 +1,4 @@
-//! Lines as words, and blocks in braces.
+//! Splits lines into words, and groups them into blocks by their braces.
 
 use crate::problem::{Place, Result};
 
@@ -6,7 +6,7 @@ const DEPTH_MAX: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct Word {
-    /// As it is written.
+    /// The word exactly as written.
     pub raw: String,
     pub place: Place,
 }
@@ -17,7 +17,7 @@ impl Word {
         self.raw.starts_with("//")
     }
 
-    /// Without double quotes. Only in scripts have single ones and backslashes a meaning.
+    /// Returns the word without double quotes. Single quotes and backslashes are special only in scripts.
     pub fn text(&self) -> String {
         let mut is_escaped = false;
         let stays = |c: &char| {
@@ -29,7 +29,7 @@ impl Word {
     }
 }
 
-/// The words of a line up to a brace; at least one.
+/// The words of a line up to a brace. There is at least one word.
 #[derive(Debug)]
 pub(super) struct Line {
     pub words: Vec<Word>,
@@ -40,10 +40,10 @@ pub(super) struct Line {
 struct Builder {
     /// The lines of the innermost block.
     lines: Vec<Line>,
-    /// The blocks around it, each with its `{` and the column at which that one's line begins.
+    /// The enclosing blocks, each with the location of its `{` and the indentation of that line.
     outer: Vec<(Vec<Line>, Place, usize)>,
-    /// The first `{` whose `}` stands further left, and the first `}` that stands further right: braces that do not add up
-    /// are noticed long after the mistake.
+    /// The first `{` whose `}` is indented less, and the first `}` that is indented more than its `{`. These locate the likely
+    /// mistake, because unbalanced braces are detected much later.
     unclosed: Option<Place>,
     surplus: Option<Place>,
 }
@@ -120,7 +120,8 @@ fn words(line: &str, start: &Place) -> Result<Vec<Word>> {
     }
 }
 
-/// A brace is a word also where the space before it was forgotten, but not in `a{2}` or `${NAME}`.
+/// Returns the length of the first word. A brace is a separate word even without a space before it, except in `a{2}` or
+/// `${NAME}`.
 fn word_length(text: &str) -> Option<usize> {
     if text.starts_with(['{', '}']) {
         return Some(1);
@@ -147,7 +148,8 @@ fn word_length(text: &str) -> Option<usize> {
     quote.is_none().then_some(bare.map_or(length - usize::from(closed), str::len))
 }
 
-/// The words of a command, as keepalived splits them: both kinds of quotes, and the escapes of C. None where a quote is open.
+/// Splits a command into words as keepalived does, with both kinds of quotes and C escapes. Returns `None` if a quote is not
+/// closed.
 pub(super) fn split(text: &str) -> Option<Vec<String>> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     let mut chars = text.chars().peekable();

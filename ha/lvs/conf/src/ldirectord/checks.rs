@@ -1,4 +1,4 @@
-//! How the servers of a section are checked.
+//! Builds the health checks for the servers of a section.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -13,7 +13,7 @@ use crate::pattern;
 use crate::problem::{Notices, Place, Result};
 use crate::value::{self, INITIATOR};
 
-/// Each with the port that it is taken for.
+/// Service names, each with the port from which it is inferred.
 const SERVICES: [(&str, u16); 22] = [
     ("ftp", 21),
     ("smtp", 25),
@@ -39,7 +39,7 @@ const SERVICES: [(&str, u16); 22] = [
     ("iscsi", 0),
 ];
 const ISCSI_PORT: u16 = 3260;
-/// How often the files of maintenance are looked for, at least.
+/// The maximum interval between looks for maintenance files.
 const MAINTENANCE_MS: u32 = 1000;
 
 pub(super) struct Checks<'a> {
@@ -51,11 +51,11 @@ pub(super) struct Checks<'a> {
     hostname: String,
 }
 
-/// A server's request and what it wants to receive, with the place of each.
+/// A server's request and expected response, each with its location in the file.
 struct Pair<'a> {
     request: (&'a str, &'a Place),
     receive: (&'a str, &'a Place),
-    /// It stands in the server's own line.
+    /// Whether the pair comes from the server's own line.
     is_own: bool,
 }
 
@@ -83,7 +83,7 @@ impl<'a> Checks<'a> {
         matches!(self.key, ServiceKey::Port { protocol: Protocol::Udp, .. })
     }
 
-    /// Those of a server with the port that its line has.
+    /// Builds the checks for a server. `server` has the port that its line specifies.
     pub fn of(
         &self,
         server: SocketAddr,
@@ -304,7 +304,7 @@ impl<'a> Checks<'a> {
     }
 }
 
-/// The address or the mark, as scripts hear it.
+/// The service's address or firewall mark, as passed to scripts.
 pub(super) fn service_name(key: ServiceKey) -> String {
     match key {
         ServiceKey::Port { address, .. } => bracketed(address.ip()),
@@ -332,7 +332,7 @@ fn dns(request: &str, expect: String, over_tcp: bool) -> value::Parsed<Probe> {
 }
 
 fn maintenance(folder: &str, server: SocketAddr, interval_ms: u32, names: &mut Names<'_>) -> Check {
-    // The name is a name server's, and must not lead out of the folder.
+    // The name comes from a name server, and must not escape the directory.
     let name = names.name_of(server.ip()).as_deref().and_then(value::server_name);
     let short = name.as_ref().and_then(|name| name.split_once('.')).map(|(short, _)| short.to_owned());
     let folder = folder.trim_end_matches('/');

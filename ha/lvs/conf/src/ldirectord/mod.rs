@@ -1,4 +1,4 @@
-//! ldirectord.cf: `word=value` at the top, and indented in the section of each `virtual=`.
+//! Parses ldirectord.cf: `word=value` lines at the top level, and indented in the section of each `virtual=`.
 
 mod checks;
 mod names;
@@ -19,12 +19,12 @@ use crate::problem::{Notices, Place, Result, hint, quoted};
 use crate::services::{self, Services};
 use crate::{text, value};
 
-/// Words of which each line counts.
+/// Keywords that may be repeated, and whose values accumulate.
 const LISTS: [&str; 4] = ["real", "real6", "local_address", "schedflags"];
 
 struct Section {
     family: Family,
-    /// Of `virtual`.
+    /// The value of `virtual`.
     value: Value,
     own: Settings,
 }
@@ -34,7 +34,7 @@ struct File {
     top: Settings,
     sections: Vec<Section>,
     is_in_section: bool,
-    /// The line in which the top, or the section with that number, has said a word.
+    /// The line on which each keyword was set, at the top level or in the section with the given number.
     said: BTreeMap<(Option<usize>, String), usize>,
     notices: Notices,
 }
@@ -63,7 +63,8 @@ pub(crate) fn read(path: &str, text: &str, files: &mut dyn Files) -> Result<Want
     })
 }
 
-/// A text in quotes may have quotes in it, as a `receive` for JSON does: it ends at one that is not followed by `#` at once.
+/// Strips the comment. Quoted text may contain quotes, as in a `receive` for JSON, so it ends at a quote that is not immediately
+/// followed by `#`.
 fn without_comment(line: &str) -> &str {
     let mut quotes = 0usize;
     for (at, c) in line.char_indices().take(text::LINE_BYTES_MAX) {
@@ -88,7 +89,7 @@ impl File {
         let (word, text) = match statement.split_once('=') {
             Some((word, text)) => (word.trim_end(), text.trim_start()),
             None if statement == "supervised" => (statement, "yes"),
-            // No more than the first word: a password may follow.
+            // Quote only the first word, because a password may follow.
             None => {
                 return Err(place.error(format!(
                     "{} is not followed by = and a value",
@@ -292,7 +293,7 @@ impl Section {
     }
 }
 
-/// For the audit of keywords: valid files with each kind of section.
+/// Valid files with each kind of section, for the keyword audit.
 #[cfg(test)]
 pub(crate) fn contexts() -> Vec<crate::audit::Context> {
     let section =

@@ -1,4 +1,4 @@
-//! Hosts and ports, by their names or numbers.
+//! Resolves hosts and ports that are given by name or by number.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use crate::problem::quoted;
 use crate::text;
 use crate::value::{self, Parsed};
 
-/// Each is asked for once: a name server may take its time.
+/// A caching resolver. Each name is looked up only once, because a name server may be slow.
 pub(super) struct Names<'a> {
     pub files: &'a mut dyn Files,
     hosts: BTreeMap<String, Vec<IpAddr>>,
@@ -18,14 +18,14 @@ pub(super) struct Names<'a> {
     services: Option<String>,
 }
 
-/// `HOST[:PORT]`, with an IPv6 address in brackets.
+/// Splits `HOST[:PORT]`. An IPv6 address is in brackets.
 pub(super) fn split(text: &str) -> (&str, Option<&str>) {
     text.rsplit_once(':')
         .filter(|(_, port)| !port.contains(']'))
         .map_or((text, None), |(host, port)| (host, Some(port)))
 }
 
-/// As it stands before a port.
+/// Formats an address as it is written before a port.
 pub(super) fn bracketed(ip: IpAddr) -> String {
     if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() }
 }
@@ -42,11 +42,11 @@ impl<'a> Names<'a> {
             None if text.contains(':') => {
                 return Err(format!("{}: an IPv6 address stands in brackets", quoted(text)));
             }
-            // The resolver would take 10.1 or 010.0.0.1 for some address.
+            // The resolver would accept 10.1 or 010.0.0.1 as an address.
             None if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') => vec![value::ip(text)?],
             None => self.hosts.entry(text.into()).or_insert_with(|| self.files.addresses(text)).clone(),
         };
-        // The lowest, so that a name with several stays the same over a reload.
+        // Use the lowest address, so that a name with several addresses resolves the same way after a reload.
         all.iter().copied().filter(|ip| Family::of(*ip) == family).min().ok_or_else(|| {
             match (all.is_empty(), family) {
                 (true, _) => format!("no address is known for the host {}", quoted(text)),

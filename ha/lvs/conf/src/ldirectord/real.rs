@@ -1,4 +1,4 @@
-//! `real=` and `fallback=`.
+//! Parses `real=` and `fallback=`.
 
 use std::net::SocketAddr;
 
@@ -16,11 +16,11 @@ const WAYS: [(&str, Forward); 5] = [
     ("fullnat", Forward::FullNat),
 ];
 
-/// A line of `real=`.
+/// A parsed `real=` line.
 pub(super) struct Real {
-    /// With the ports that are written.
+    /// The servers, with their ports as written.
     pub servers: Vec<Server>,
-    /// Its own request, and what it wants to receive.
+    /// The line's own request and expected response.
     pub pair: Option<(String, String)>,
 }
 
@@ -30,7 +30,7 @@ fn word<'a>(rest: &mut &'a str) -> &'a str {
     word
 }
 
-/// `HOST[->HOST][:PORT] WAY [WEIGHT] ["REQUEST", "RECEIVE"] [l:N] [u:N]`
+/// Parses `HOST[->HOST][:PORT] WAY [WEIGHT] ["REQUEST", "RECEIVE"] [l:N] [u:N]`.
 pub(super) fn real(mut rest: &str, family: Family, names: &mut Names<'_>) -> Parsed<Real> {
     let (hosts, port) = split(word(&mut rest));
     let (first, last) = hosts.split_once("->").unwrap_or((hosts, hosts));
@@ -41,12 +41,12 @@ pub(super) fn real(mut rest: &str, family: Family, names: &mut Names<'_>) -> Par
     }
     let mut server =
         Server::new(SocketAddr::new(family.mask(0), port), value::choice(word(&mut rest), &WAYS)?, 1);
-    // ldirectord passes over it, and so guides have it.
+    // ldirectord ignores a `-w` here, so some guides include it.
     rest = rest.strip_prefix("-w").map_or(rest, str::trim_start);
     if rest.starts_with(|c: char| c.is_ascii_digit() || c == '-') {
         server.weight = value::number(word(&mut rest), 0..=WEIGHT_MAX)?;
     }
-    // The manual has thresholds in quotes and angle brackets, and the program without.
+    // ldirectord's manual shows thresholds in quotes and angle brackets, but the program expects them without.
     loop {
         let (before, last) = rest.rsplit_once(char::is_whitespace).unwrap_or(("", rest));
         let is_whole = last.starts_with('"') == last.ends_with('"') && !before.trim_end().ends_with(',');
@@ -72,7 +72,7 @@ fn pair(text: &str) -> Option<(String, String)> {
     Some((request.into(), receive.into()))
 }
 
-/// `HOST[:PORT] [WAY]`
+/// Parses `HOST[:PORT] [WAY]`.
 pub(super) fn fallback(mut rest: &str, family: Family, names: &mut Names<'_>) -> Parsed<Server> {
     let (host, port) = split(word(&mut rest));
     let address = SocketAddr::new(names.host(host, family)?, port.map_or(Ok(0), |port| names.port(port))?);

@@ -1,4 +1,4 @@
-//! The words of ldirectord.cf, and what they say.
+//! The keywords of ldirectord.cf and the settings that they produce.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use self::Where::{Both, Section, Top};
 use crate::problem::Place;
 use crate::value::{self, COUNT_MAX, Parsed, SECONDS_MAX};
 
-/// A value that is understood once the rest of its section is known.
+/// A value that is interpreted once the rest of its section is known.
 #[derive(Clone, Debug)]
 pub(super) struct Value {
     pub text: String,
@@ -17,7 +17,7 @@ pub(super) struct Value {
 }
 
 impl Value {
-    /// Without the quotes around it.
+    /// The value without its surrounding quotes.
     pub fn plain(&self) -> &str {
         self.text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(&self.text)
     }
@@ -47,11 +47,11 @@ pub(super) enum CheckType {
     Perl,
     On,
     Off,
-    /// So many connects between two negotiations.
+    /// The given number of connect checks between two negotiate checks.
     Combined(u32),
 }
 
-/// Those of the top of the file, or of a section.
+/// The settings of the top level, or of one section.
 #[derive(Default)]
 pub(super) struct Settings {
     pub check_timeout_ms: Option<u32>,
@@ -85,7 +85,7 @@ pub(super) struct Settings {
     pub flags: SchedulerFlags,
     pub persistence_s: Option<u32>,
     pub mask: Option<IpAddr>,
-    /// None inside: `fwm`.
+    /// An inner `None` means `fwm`.
     pub protocol: Option<(Option<Protocol>, Place)>,
     pub one_packet: bool,
     pub local: Vec<IpAddr>,
@@ -100,13 +100,13 @@ pub(super) enum Where {
 
 pub(super) enum Do {
     Set(fn(&mut Settings, &Value) -> Parsed<()>),
-    /// It has no effect, for this reason.
+    /// The keyword has no effect, for the given reason.
     Skip(&'static str),
-    /// The file is refused, with this way around.
+    /// The file is rejected, with the given workaround.
     Refuse(&'static str),
 }
 
-/// Spellings have spaces between them.
+/// All keywords. Alternative spellings are separated by spaces.
 pub(super) const WORDS: &[(&str, Where, Do)] = &[
     ("checktimeout", Both, Set(|s, v| v.seconds().map(|ms| s.check_timeout_ms = ms))),
     ("negotiatetimeout", Both, Set(|s, v| v.seconds().map(|ms| s.negotiate_timeout_ms = ms))),
@@ -172,7 +172,7 @@ pub(super) const WORDS: &[(&str, Where, Do)] = &[
             value::range(&v.plain().replace("->", "-"), LOCAL_ADDRESSES_MAX).map(|all| s.local.extend(all))
         }),
     ),
-    // Names for mails, and as good as comments.
+    // These names are used only in mail, and are effectively comments.
     ("servicename comment", Section, Set(|_, _| Ok(()))),
     (
         "emailalert emailalertfrom emailalertfreq emailalertstatus smtp",

@@ -1,4 +1,4 @@
-//! The layouts of `-L`.
+//! The output formats of `-L`.
 
 use std::cmp::Ordering;
 use std::net::{IpAddr, SocketAddr};
@@ -12,13 +12,13 @@ use lvs_model::{
 use super::names::Names;
 use super::protocol;
 
-/// Programs skip it or look for it; its numbers are those of every ip_vs.
+/// Scripts skip this line or search for it. Its numbers are the same as for any ip_vs.
 pub(super) const BANNER: &str = "IP Virtual Server version 1.2.1 (size=4096)\n";
 
-/// Which figures a listing has.
+/// The columns that a listing shows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Columns {
-    /// Ways, weights and connections.
+    /// Forwarding methods, weights and connections.
     #[default]
     Usual,
     /// `--stats`
@@ -33,10 +33,10 @@ pub enum Columns {
     Tunnels,
 }
 
-/// How something is listed.
+/// The output options of a listing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Layout {
-    /// Its figures.
+    /// The columns to show.
     pub columns: Columns,
     /// `-n`
     pub is_numeric: bool,
@@ -48,7 +48,7 @@ pub struct Layout {
     pub is_json: bool,
 }
 
-/// Brings services and their servers into ipvsadm's order.
+/// Sorts services and their servers in ipvsadm's order.
 pub(super) fn sort(services: &mut Vec<ServiceView>) {
     let place = |address: SocketAddr| {
         let bits = match address.ip() {
@@ -69,8 +69,8 @@ pub(super) fn sort(services: &mut Vec<ServiceView>) {
     }
 }
 
-/// ipvsadm compares by the sign of a difference of 32 bits, so that 192.168.0.1 comes before 10.0.0.1. That is no total order, which
-/// the sorts of `std` insist on.
+/// ipvsadm compares by the sign of a 32-bit difference, so that 192.168.0.1 comes before 10.0.0.1. That is not a total order,
+/// which the sorts in `std` require.
 fn sort_around<T>(all: &mut Vec<T>, key: impl Fn(&T) -> Vec<u32>) {
     let mut keyed: Vec<(Vec<u32>, T)> = all.drain(..).map(|one| (key(&one), one)).collect();
     keyed.sort_by(|a, b| a.0.cmp(&b.0));
@@ -86,7 +86,7 @@ fn sort_around<T>(all: &mut Vec<T>, key: impl Fn(&T) -> Vec<u32>) {
     all.extend(sorted.into_iter().map(|(_, one)| one));
 }
 
-/// The two lines above services.
+/// The two header lines of a service listing.
 pub(super) fn title(columns: Columns) -> String {
     let (service, server) = ("Prot LocalAddress:Port", "  -> RemoteAddress:Port");
     let figures = match columns {
@@ -104,7 +104,7 @@ pub(super) fn title(columns: Columns) -> String {
     format!("{service:<33} {figures}\n{server}\n")
 }
 
-/// A service with its servers.
+/// Formats a service and its servers.
 pub(super) fn service(view: &ServiceView, layout: Layout, names: &Names) -> String {
     let service = &view.service;
     let name = match service.key {
@@ -123,7 +123,7 @@ pub(super) fn service(view: &ServiceView, layout: Layout, names: &Names) -> Stri
     text
 }
 
-/// Names of IPv4 keep to their column.
+/// Formats an address. An IPv4 name is truncated to fit its column.
 fn cut(address: SocketAddr, service: &Service, names: &Names) -> String {
     let shown = names.shown(address, Some(protocol(&service.key)));
     if address.is_ipv4() { format!("{shown:.28}") } else { shown }
@@ -139,7 +139,7 @@ fn settings(service: &Service) -> String {
     if service.one_packet { text + " ops" } else { text }
 }
 
-/// Those of its scheduler, where it has some.
+/// Formats the service's scheduler flags, if it has any.
 pub(super) fn flags(service: &Service) -> Option<String> {
     let names = match service.scheduler {
         Scheduler::Sh => ["sh-fallback", "sh-port", "flag-3"],
@@ -151,7 +151,7 @@ pub(super) fn flags(service: &Service) -> Option<String> {
     (!names.is_empty()).then(|| names.join(","))
 }
 
-/// As `-M` takes it, where it is not all ones.
+/// Formats the mask as `-M` takes it, unless it is all ones.
 pub(super) fn mask(persistence: Persistence) -> Option<String> {
     match persistence.mask {
         IpAddr::V4(mask) => (!mask.is_broadcast()).then(|| mask.to_string()),
@@ -204,7 +204,7 @@ fn large(n: u64, layout: Layout) -> String {
     format!("{:>8}{unit}", n / 10_u64.pow(digits))
 }
 
-/// The two lines above connections.
+/// The two header lines of a connection listing.
 pub(super) fn connections_title(columns: Columns) -> String {
     let engine = if columns == Columns::Templates { "        pe name          pe_data" } else { "" };
     format!(
@@ -212,7 +212,7 @@ pub(super) fn connections_title(columns: Columns) -> String {
     )
 }
 
-/// A connection, or a template.
+/// Formats a connection or a template.
 pub(super) fn connection(c: &Connection, names: &Names) -> String {
     let is_of_any = c.is_template && matches!(c.service, ServiceKey::Mark { .. });
     let protocol = Some(c.tuple.protocol).filter(|_| !is_of_any);
@@ -223,7 +223,7 @@ pub(super) fn connection(c: &Connection, names: &Names) -> String {
     format!("{protocol:<3} {expires:<6} {:<11} {source:<18} {service:<18} {server}\n", c.state.name())
 }
 
-/// A sync daemon.
+/// Formats a sync daemon.
 pub(super) fn daemon(role: Role, settings: &sync::Settings) -> String {
     let role = if role == Role::Master { "master" } else { "backup" };
     let id = settings.id;

@@ -25,11 +25,11 @@ pub use order::{Complaint, Order, Subject, read};
 pub use rules::rules;
 use tool::{SLOW, Stop, Terminal};
 
-/// The exit code for a wrong line, and where no director answers.
+/// The exit code for an invalid command line, or if no director responds.
 const WRONG: i32 = 2;
-/// For a change that was not made.
+/// The exit code for a rejected change.
 const REFUSED: i32 = 255;
-/// Of a line that is restored.
+/// The maximum length of an input line during a restore.
 const LINE_BYTES_MAX: u64 = 4096;
 
 const SAVE_HELP: &str = "Usage: ipvsadm-save [-n]
@@ -45,28 +45,28 @@ const RESTORE_HELP: &str = "Usage: ipvsadm-restore < FILE
 Clears the table, and does the lines of the standard input, as ipvsadm-save prints them. Those that begin with # are left out.
 ";
 
-/// `ipvsadm`
+/// The entry point of `ipvsadm`.
 pub fn ipvsadm(args: &[OsString]) -> i32 {
     Terminal::run("ipvsadm", args, run)
 }
 
-/// `ipvsadm-save`
+/// The entry point of `ipvsadm-save`.
 pub fn ipvsadm_save(args: &[OsString]) -> i32 {
     Terminal::run("ipvsadm-save", args, run_save)
 }
 
-/// `ipvsadm-restore`
+/// The entry point of `ipvsadm-restore`.
 pub fn ipvsadm_restore(args: &[OsString]) -> i32 {
     Terminal::run("ipvsadm-restore", args, run_restore)
 }
 
-/// `ipvsadm` at any terminal.
+/// Runs `ipvsadm` on the given terminal.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let line: Vec<&str> = args.iter().skip(1).map(String::as_str).collect();
     Batch::run(t, |batch| batch.line(if line.is_empty() { &["-L"] } else { &line }, false))
 }
 
-/// `ipvsadm-save` at any terminal.
+/// Runs `ipvsadm-save` on the given terminal.
 pub fn run_save(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let options: Vec<&str> = args.iter().skip(1).map(String::as_str).filter(|a| a.starts_with('-')).collect();
     match options.iter().find(|option| **option != "-n") {
@@ -75,10 +75,10 @@ pub fn run_save(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-/// `ipvsadm-restore` at any terminal.
+/// Runs `ipvsadm-restore` on the given terminal.
 pub fn run_restore(args: &[String], t: &mut Terminal<'_>) -> i32 {
     match args.get(1) {
-        // A file's name is no reason to clear the table and wait for the keyboard.
+        // If the user passed a file name, do not clear the table and then wait for keyboard input.
         Some(argument) => help(RESTORE_HELP, argument, t),
         None => Batch::run(t, |batch| {
             batch.changes.push(Change::Clear);
@@ -97,12 +97,12 @@ fn help(text: &str, argument: &str, t: &mut Terminal<'_>) -> i32 {
     i32::from(!is_asked)
 }
 
-/// Lines that are done in their order; changes go to the daemon together.
+/// Executes command lines in order, and sends consecutive changes to the daemon in one request.
 struct Batch<'a, 'b> {
     t: &'a mut Terminal<'b>,
     names: Names,
     changes: Vec<Change>,
-    /// That of the last line, as in ipvsadm.
+    /// The exit code of the last line, as in ipvsadm.
     code: i32,
 }
 
@@ -187,7 +187,7 @@ impl Batch<'_, '_> {
     }
 }
 
-/// In ipvsadm's words, where it has some that say it.
+/// Returns ipvsadm's message for a refusal, if it has a suitable one.
 fn refusal_text<'a>(change: &Change, refusal: &'a Refusal) -> &'a str {
     use Change::*;
     match (refusal, change) {
@@ -212,7 +212,7 @@ fn unanswered(e: &CallError) -> Stop {
     }
 }
 
-/// Whose names the ports of a service's servers have.
+/// The protocol used to look up the port names of a service's servers.
 fn protocol(key: &ServiceKey) -> Protocol {
     match key {
         ServiceKey::Port { protocol, .. } => *protocol,

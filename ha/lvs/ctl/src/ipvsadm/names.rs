@@ -1,4 +1,4 @@
-//! Addresses and ports, to and from their names.
+//! Converts addresses and ports to and from their names.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
 use lvs_model::{Family, Protocol};
 
-/// Names of hosts that are remembered during a listing.
+/// Maximum number of host names cached during a listing.
 const HOSTS_MAX: usize = 65_536;
 
 /// A line of /etc/services.
@@ -17,7 +17,7 @@ struct Port {
     names: Vec<String>,
 }
 
-/// Who knows names.
+/// A resolver for host and port names.
 #[derive(Debug, Default)]
 pub struct Names {
     asks_machine: bool,
@@ -26,12 +26,12 @@ pub struct Names {
 }
 
 impl Names {
-    /// Nobody: there are only numbers.
+    /// A resolver that knows no names, so that everything is numeric.
     pub fn none() -> Names {
         Names::default()
     }
 
-    /// The machine's resolver, and /etc/services.
+    /// A resolver that uses the system's resolver and /etc/services.
     pub fn of_machine() -> Names {
         Names { asks_machine: true, ..Names::default() }
     }
@@ -56,7 +56,7 @@ impl Names {
         number(text, 0, u16::MAX).or_else(|| Some(self.ports().iter().find(is_it)?.number))
     }
 
-    /// The address of `family` that `text` is, or stands for.
+    /// Parses or resolves `text` as an address of `family`.
     pub(super) fn address(&self, text: &str, family: Family) -> Option<IpAddr> {
         let written = match family {
             Family::Inet => dotted(text).map(IpAddr::V4),
@@ -68,7 +68,7 @@ impl Names {
         (text, 0).to_socket_addrs().ok()?.map(|found| found.ip()).find(|ip| Family::of(*ip) == family)
     }
 
-    /// `HOST`, `HOST:PORT`, `[HOST]:PORT`, or an address of IPv6 alone.
+    /// Parses `HOST`, `HOST:PORT`, `[HOST]:PORT` or a bare IPv6 address.
     pub(super) fn endpoint(&self, text: &str, protocol: Protocol) -> Option<(IpAddr, Option<u16>)> {
         if text.bytes().all(|byte| byte.is_ascii_digit()) {
             return None;
@@ -98,7 +98,7 @@ impl Names {
         hosts.entry(ip).or_insert_with(|| crate::sys::host_name(ip).filter(is_plain)).clone()
     }
 
-    /// As it is listed; without a protocol its port has no name.
+    /// Formats an address for a listing. Without a protocol, the port is numeric.
     pub(super) fn shown(&self, address: SocketAddr, protocol: Option<Protocol>) -> String {
         let host = self.host(address.ip()).unwrap_or_else(|| address.ip().to_string());
         let named = self.ports().iter().find(|p| Some(p.protocol) == protocol && p.number == address.port());
@@ -106,7 +106,7 @@ impl Names {
         if address.is_ipv4() { format!("{host}:{port}") } else { format!("[{host}]:{port}") }
     }
 
-    /// As it is saved: by names only where they lead back to it.
+    /// Formats an address for saving. Uses names only if they resolve back to the same address.
     pub(super) fn saved(&self, address: SocketAddr, protocol: Protocol) -> String {
         let shown = self.shown(address, Some(protocol));
         let leads_back = self.endpoint(&shown, protocol) == Some((address.ip(), Some(address.port())));
@@ -114,13 +114,13 @@ impl Names {
     }
 }
 
-/// A decimal number from `least` to `most`.
+/// Parses a decimal number from `least` to `most`.
 pub(super) fn number<T: TryFrom<i64> + PartialOrd + Copy>(text: &str, least: T, most: T) -> Option<T> {
     let read = T::try_from(text.trim_start().parse::<i64>().ok()?).ok()?;
     (least..=most).contains(&read).then_some(read)
 }
 
-/// As inet_aton(3) reads: up to four numbers as in C, of which the last fills the rest.
+/// Parses an address like inet_aton(3): up to four numbers in C syntax, of which the last fills the remaining bytes.
 fn dotted(text: &str) -> Option<Ipv4Addr> {
     let part = |part: &str| {
         let (digits, radix) = match part.strip_prefix("0x").or_else(|| part.strip_prefix("0X")) {

@@ -1,4 +1,4 @@
-//! The options of a line: their values, and which of them go together.
+//! The options of a command line: their values and their valid combinations.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -8,14 +8,14 @@ use lvs_model::{Family, Forward, Protocol, ServiceKey, Tunnel, WEIGHT_MAX, sync}
 use super::names::{Names, number};
 use super::words::{Command, Meaning, Topic, Word};
 
-/// Of `-p` without a number.
+/// The timeout for `-p` without a value.
 const PERSISTENCE_S: u32 = 360;
 /// 31 days.
 const TIMEOUT_S_MAX: u32 = 31 * 86_400;
-/// What UDP carries over IPv4.
+/// The maximum UDP payload over IPv4.
 const DATAGRAM_BYTES_MAX: u16 = 65_507;
 
-/// What a line says, with the defaults for the rest.
+/// The options of a command line, with defaults for those not given.
 #[derive(Debug)]
 pub(super) struct Options<'a> {
     pub(super) given: BTreeSet<Topic>,
@@ -41,13 +41,13 @@ pub(super) struct Options<'a> {
     pub(super) bytes_max: u16,
 }
 
-/// Options that a command, or a kind of tunnel, goes with.
+/// The options that are valid with a command or a tunnel type.
 struct Company(
-    /// Those that it needs.
+    /// Required options.
     &'static [Topic],
-    /// Those that it takes.
+    /// Allowed options.
     &'static [Topic],
-    /// Those of which it takes one.
+    /// Mutually exclusive options.
     &'static [Topic],
 );
 
@@ -103,7 +103,7 @@ impl Company {
     }
 }
 
-/// Seconds, `least` or more.
+/// Parses a timeout of at least `least` seconds.
 pub(super) fn timeout(text: &str, least: u32) -> Result<u32, String> {
     number(text, least, TIMEOUT_S_MAX).ok_or_else(|| format!("invalid timeout value `{text}' specified"))
 }
@@ -147,7 +147,7 @@ impl<'a> Options<'a> {
         topics.iter().any(|topic| self.has(*topic))
     }
 
-    /// Takes the next word. What it means may depend on the service that was named before it.
+    /// Applies the next option. Its meaning may depend on a service given earlier on the line.
     pub(super) fn take(&mut self, word: Word<'a>, names: &Names) -> Result<(), String> {
         match (word.known.meaning, &mut self.key) {
             (Meaning::Command(_), _) => Err(format!("invalid option `{}'", word.typed)),
@@ -254,12 +254,12 @@ impl<'a> Options<'a> {
         Ok(())
     }
 
-    /// Whether they go with `command`.
+    /// Checks that the options are valid with `command`.
     pub(super) fn check(&self, command: Command) -> Result<(), String> {
         company(command).check(&self.given, &format!("'{}' command", command.name()))
     }
 
-    /// Whether those of a tunnel go with its type.
+    /// Checks that the tunnel options are valid with the tunnel type.
     pub(super) fn check_tunnel(&self) -> Result<(), String> {
         use Topic::{Checksum, NoChecksum, RemoteChecksum, TunnelPort};
         let company = match self.tunnel {

@@ -1,4 +1,4 @@
-//! What a line asks for.
+//! Parses a command line into the action that it requests.
 
 use lvs_model::api::{Change, Role};
 use lvs_model::{
@@ -11,14 +11,14 @@ use super::names::Names;
 use super::options::{Options, timeout};
 use super::words::{Command, Meaning, Topic, Words};
 
-/// What a good line asks for.
+/// The action that a valid command line requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// A change of the table.
+    /// Change the table.
     Change(Change),
-    /// A listing.
+    /// Print a listing.
     Show(Subject, Layout),
-    /// More lines, from the standard input.
+    /// Read more command lines from standard input.
     Restore,
     /// `-h`
     Help,
@@ -31,7 +31,7 @@ pub enum Order {
 pub enum Subject {
     /// All services, or one.
     Services(Option<ServiceKey>),
-    /// The lines that make the table again.
+    /// The command lines that recreate the table.
     Rules,
     /// Connections and templates.
     Connections,
@@ -43,14 +43,14 @@ pub enum Subject {
     LocalAddresses(Option<ServiceKey>),
 }
 
-/// Why a line is not done.
+/// Why a command line is not executed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Complaint {
-    /// It does not begin with a command: the end, with status 255.
+    /// The line does not start with a command. Exits with status 255.
     NoCommand,
-    /// It is wrong: the end, with status 2.
+    /// The line is invalid. Exits with status 2.
     Wrong(String),
-    /// It has an unknown option, or asks for what there is not: status 255, and a restore goes on.
+    /// The line has an unknown option or requests something unavailable. The status is 255, but a restore continues.
     Refused(String),
 }
 
@@ -66,7 +66,7 @@ impl From<&str> for Complaint {
     }
 }
 
-/// Reads the words that follow the command's name.
+/// Parses the arguments that follow the program name.
 pub fn read(line: &[&str], names: &Names) -> Result<Order, Complaint> {
     let mut words = Words::new(line);
     let Some(Ok(first)) = words.next() else { return Err(Complaint::NoCommand) };

@@ -1,11 +1,11 @@
-//! `-S`: the lines that make a table again.
+//! `-S`: prints the command lines that recreate a table.
 
 use lvs_model::{Family, Forward, Server, Service, ServiceKey, Tunnel, TunnelChecksum};
 
 use super::names::Names;
 use super::{listing, protocol};
 
-/// Those of a service and its servers.
+/// Returns the command lines for a service and its servers.
 pub fn rules(service: &Service, servers: &[Server], names: &Names) -> String {
     let protocol = protocol(&service.key);
     let key = match service.key {

@@ -1,4 +1,4 @@
-//! Listings: what the daemon is asked for them, and how they are printed.
+//! Fetches listings from the daemon and prints them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -67,7 +67,7 @@ fn services(only: Option<ServiceKey>, layout: Layout, t: &Terminal<'_>) -> Resul
     Ok(services)
 }
 
-/// There may be millions: each piece is handed on as it comes.
+/// Passes each chunk of connections to `each` as it arrives, because there may be millions.
 fn walk(client: &mut Client, mut each: impl FnMut(Vec<Connection>)) -> Result<(), Stop> {
     let mut unread = Ok(());
     let take = |piece| match serde_json::from_value(piece) {

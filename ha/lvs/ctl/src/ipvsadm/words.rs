@@ -1,10 +1,11 @@
-//! The words of a command line, as popt reads them for ipvsadm: clusters of letters, arguments joined or apart, no abbreviations.
+//! Tokenises a command line as popt does for ipvsadm: clustered short options, attached or separate arguments, and no
+//! abbreviations.
 
 use std::slice::Iter;
 
 use Takes::{Argument, Nothing, Optional};
 
-/// What a line begins with.
+/// The command that a line starts with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Command {
     AddService,
@@ -28,7 +29,7 @@ pub(super) enum Command {
     Version,
 }
 
-/// What may be said once in a line. Of several that are wrong there, the first in this order is complained of.
+/// An option that may be given once per line. If several are invalid, the first in this order is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Topic {
     Numeric,
@@ -69,7 +70,7 @@ pub(super) enum Topic {
     Json,
 }
 
-/// What a word is for.
+/// The meaning of a word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Meaning {
     Command(Command),
@@ -82,11 +83,11 @@ pub(super) enum Meaning {
 enum Takes {
     Nothing,
     Argument,
-    /// The next word, unless that begins with a dash.
+    /// Takes the next word, unless it starts with a dash.
     Optional,
 }
 
-/// A word that ipvsadm knows.
+/// A command or option that ipvsadm recognises.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Known {
     pub(super) name: &'static str,
@@ -174,14 +175,14 @@ fn name_of(meaning: Meaning) -> &'static str {
 }
 
 impl Command {
-    /// In complaints.
+    /// The name used in error messages.
     pub(super) fn name(self) -> &'static str {
         if self == Command::Clear { "flush" } else { name_of(Meaning::Command(self)) }
     }
 }
 
 impl Topic {
-    /// In complaints.
+    /// The name used in error messages.
     pub(super) fn name(self) -> &'static str {
         match self {
             Topic::Service => "service-address",
@@ -191,21 +192,21 @@ impl Topic {
     }
 }
 
-/// A known word of a line.
+/// A recognised word of a command line.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Word<'a> {
     pub(super) known: &'static Known,
     pub(super) value: Option<&'a str>,
-    /// The argument that it was read from last.
+    /// The last command-line argument consumed for this word.
     pub(super) typed: &'a str,
 }
 
-/// The known words of a line, or popt's complaints.
+/// Iterates over the recognised words of a line, or popt's error messages.
 pub(super) struct Words<'a> {
     rest: Iter<'a, &'a str>,
     typed: &'a str,
     cluster: &'a str,
-    /// What was no option so far.
+    /// The non-option arguments seen so far.
     pub(super) operands: Vec<&'a str>,
 }
 
