@@ -1,11 +1,11 @@
-//! Answers whose services come in pieces.
+//! Requests whose reply delivers its services in chunks.
 
 use base::Root;
 use control::{CallError, Client};
 use serde::de::DeserializeOwned;
 use tool::SLOW;
 
-/// Asks for `op`, also as one who may only look on.
+/// Calls `op` and assembles the chunks. This also works for a user with read-only access.
 pub fn gather<T: DeserializeOwned, S: DeserializeOwned>(
     root: &Root,
     op: &str,

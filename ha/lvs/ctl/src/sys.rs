@@ -1,4 +1,4 @@
-//! What `std` does not ask the C library.
+//! C library calls that `std` does not wrap.
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
@@ -9,11 +9,11 @@ use rustix::net::SocketAddrAny;
 /// NI_MAXHOST
 const NAME_BYTES_MAX: usize = 1025;
 
-/// The name that the resolver has for `ip`.
+/// Resolves `ip` to a host name.
 pub(crate) fn host_name(ip: IpAddr) -> Option<String> {
     let address = SocketAddrAny::from(SocketAddr::new(ip, 0));
     let mut name = [0_u8; NAME_BYTES_MAX];
-    // SAFETY: both pointers are good for the lengths that go with them until the call returns, and no service is asked for.
+    // SAFETY: both pointers are valid for their lengths until the call returns, and no service name is requested.
     let code = unsafe {
         libc::getnameinfo(
             address.as_ptr().cast(),

@@ -1,4 +1,4 @@
-//! Brings a plane to what is planned, by the fewest changes.
+//! Reconciles a plane with the planned state, using the fewest changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use crate::standing::{Known, Plan, Standing};
 use crate::{Director, Effect};
 
 impl Director {
-    /// Changes what is not as it should be, by the last [`Self::look`].
+    /// Corrects every difference between the desired state and the state from the last [`Self::look`].
     pub fn direct(&mut self, plane: &mut dyn Plane, now: Mono) {
         let mut faults = BTreeMap::new();
         let timeouts = self.timeouts();
@@ -31,28 +31,28 @@ impl Director {
         self.faults = faults;
     }
 
-    /// All that the plane has is this director's, whoever set it.
+    /// Takes ownership of all services in the plane, regardless of who created them.
     pub fn own_all(&mut self) {
         let new = self.actual.keys().filter(|key| self.kept.owned.insert(**key));
         new.for_each(|key| self.held.iter_mut().for_each(|held| held.extend([*key])));
     }
 
-    /// The services that the plane has, with their servers.
+    /// The services in the plane, with their servers.
     pub fn services(&self) -> Vec<(Service, Vec<Server>)> {
         self.actual.values().map(with_servers).collect()
     }
 
-    /// One of them, if ipvsadm lists it.
+    /// One service with its servers, if ipvsadm lists it.
     pub fn listed_service(&self, key: &ServiceKey) -> Option<(Service, Vec<Server>)> {
         self.actual.get(key).filter(|_| self.is_listed(key)).map(with_servers)
     }
 
-    /// Those of them that have left their file, and only finish their connections.
+    /// The services that were removed from their file and are only finishing their connections.
     pub fn closed_services(&self) -> BTreeSet<ServiceKey> {
         self.plans.iter().filter(|(_, plan)| plan.is_leaving).map(|(key, _)| *key).collect()
     }
 
-    /// Those of them that were set from here.
+    /// The services that this director created.
     pub fn owned(&self) -> impl Iterator<Item = &ServiceKey> {
         self.kept.owned.iter()
     }
@@ -86,7 +86,7 @@ impl Director {
         Ok(())
     }
 
-    /// None: there is nothing to do about it.
+    /// Returns `None` if the service needs no action.
     fn plan(&mut self, key: &ServiceKey, now: Mono) -> Option<Plan> {
         let mut memory = self.memories.remove(key).unwrap_or_default();
         let (mut effects, known) = (Vec::new(), Known { health: &self.health, drains: &self.drains, now });
@@ -166,14 +166,14 @@ impl Director {
         Ok(())
     }
 
-    /// One that the plane refuses keeps none of the others from their weights.
+    /// Applies the planned servers. If the plane rejects one server, the others still get their weights.
     fn set_servers(&mut self, plan: &Plan, plane: &mut dyn Plane) -> Result<(), Fault> {
         let Some(actual) = self.actual.get_mut(&plan.service.key) else { return Ok(()) };
         let has: BTreeMap<SocketAddr, Server> =
             actual.servers.iter().map(|s| (s.server.address, s.server)).collect();
         let mut changed: Vec<Server> = plan.servers.iter().map(|planned| planned.server).collect();
         changed.retain(|server| has.get(&server.address) != Some(server));
-        // Who takes over is there before the others stop; new ones keep their order.
+        // Enable the replacement servers before disabling the others. New servers keep their order.
         changed.sort_by_key(|server| server.weight == 0 && has.contains_key(&server.address));
         let mut done = Ok(());
         for server in changed {
@@ -192,7 +192,7 @@ impl Director {
         done
     }
 
-    /// Frees the clients of servers that have just gone out.
+    /// Releases the clients of servers that have just been taken out.
     fn let_go(&mut self, plan: &Plan, old: Option<&Plan>, plane: &mut dyn Plane) -> Result<(), Fault> {
         let key = &plan.service.key;
         for planned in plan.servers.iter().filter(|planned| planned.standing.lets_go()) {
@@ -211,7 +211,7 @@ impl Director {
                     self.effects.push(Effect::AskAway(*key, address));
                 }
             }
-            // A drained server's clients stay with it for as long as they are at work there.
+            // A drained server keeps its persistent clients as long as it has active connections.
             let is_bound = planned.standing == Standing::Drained && figures.is_some_and(|f| f.active > 0);
             if !is_bound {
                 plane.end(key, address, Ending::Unbound)?;

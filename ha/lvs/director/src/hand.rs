@@ -1,4 +1,4 @@
-//! What ipvsadm does.
+//! Applies the manual changes made with ipvsadm.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,14 +11,14 @@ use lvs_model::{ALL_SERVERS_MAX, Fault, Plane, SERVICES_MAX, Server, Service, Se
 use crate::kept::Hand;
 use crate::{Director, Effect, over, validate};
 
-/// The longest timeout, as in ip_vs at 1000 ticks a second.
+/// The longest timeout, as in ip_vs at 1000 ticks per second.
 const TIMEOUT_S_MAX: u32 = i32::MAX as u32 / 1000;
 
 fn failed(fault: Fault) -> Refusal {
     Refusal::Failed(fault.0)
 }
 
-/// A service by file and hand together, before any check.
+/// A service as defined by its file and the manual changes together, before health checks are applied.
 pub(crate) struct Agreed<'a> {
     pub service: &'a Service,
     pub file: Option<&'a WantedService>,
@@ -27,7 +27,7 @@ pub(crate) struct Agreed<'a> {
 }
 
 impl Director {
-    /// The sync daemons that were started by hand.
+    /// The sync daemons that were started with ipvsadm.
     pub fn daemons(&self) -> &BTreeMap<Role, sync::Settings> {
         &self.kept.daemons
     }
@@ -42,7 +42,7 @@ impl Director {
         let service = hand.and_then(|hand| hand.service.as_ref()).or(file.map(|file| &file.service))?;
         let mut servers: Vec<Server> = file.iter().flat_map(|f| &f.servers).map(|s| s.server).collect();
         for (address, server) in hand.iter().flat_map(|hand| &hand.servers) {
-            // Those of the hand alone are many, and cannot be there twice.
+            // Skip the search for a service without a file: it may have many servers, and none can appear twice.
             match (file.and_then(|_| servers.iter().position(|s| s.address == *address)), server) {
                 (Some(at), Some(server)) => servers[at] = *server,
                 (Some(at), None) => drop(servers.remove(at)),
@@ -52,12 +52,12 @@ impl Director {
         Some(Agreed { service, file, servers })
     }
 
-    /// Whether a plane is needed for it.
+    /// Whether `change` requires a plane.
     pub fn needs_plane(change: &Change) -> bool {
         matches!(change, Change::AddService(_))
     }
 
-    /// Makes a change, or leaves all as it was. There is no plane while there is no service.
+    /// Applies a change, or leaves everything unchanged on error. `plane` is `None` while there is no service.
     pub fn change(
         &mut self,
         change: &Change,
@@ -152,7 +152,7 @@ impl Director {
         if was_there && !was_owned {
             self.kept.owned.remove(key);
         }
-        // What cannot be put back now is a fault of the next round.
+        // If the rollback fails, the next round reports the fault.
         let _ = self.direct_service(key, plane, now);
         Err(failed(fault))
     }
@@ -164,7 +164,8 @@ impl Director {
         };
     }
 
-    /// What the hand has of a service, or would have if it took it over from who else set it.
+    /// Returns the manual changes to a service. For a service that another program created, returns the changes that would adopt
+    /// it.
     fn hand_of(&self, key: &ServiceKey) -> Hand {
         let over = self.wanted.get(key).map(|(path, _)| path.clone());
         let stranger = self.actual.get(key).filter(|_| !self.plans.contains_key(key) && over.is_none());
@@ -179,7 +180,7 @@ impl Director {
         }
     }
 
-    /// What the hand has of it after `change`; none: nothing but what the file says.
+    /// Returns the manual changes to a service after `change`, or `None` if the service then matches its file.
     fn changed(&self, key: &ServiceKey, change: &Change) -> Result<Option<Hand>, Refusal> {
         let mut hand = self.hand_of(key);
         let file = self.wanted.get(key).map(|(_, file)| file).filter(|_| !hand.is_deleted);

@@ -1,4 +1,4 @@
-//! What a director leaves to the next daemon.
+//! The state that a director passes to the next daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -8,17 +8,17 @@ use lvs_model::api::Role;
 use lvs_model::{Server, Service, ServiceKey, Timeouts, sync};
 use serde::{Deserialize, Serialize};
 
-/// It lasts until the machine ends, as the table of ip_vs does.
+/// The director's retained state. Like the table of ip_vs, it lasts until the host shuts down.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
     pub(crate) hand: Vec<(ServiceKey, Hand)>,
     pub(crate) timeouts: Option<Timeouts>,
     pub(crate) daemons: BTreeMap<Role, sync::Settings>,
-    /// Of the files that the hand's changes were made over.
+    /// Checksums of the files that the manual changes were applied on top of.
     pub(crate) prints: BTreeMap<String, u32>,
-    /// The services of the plane that were set from here.
+    /// The services in the plane that this director created.
     pub(crate) owned: BTreeSet<ServiceKey>,
-    /// Whether each server of a file was up: it stays so until its checks say otherwise.
+    /// Whether each server from a file was up. The verdict stands until the server's checks change it.
     pub(crate) verdicts: Vec<(ServiceKey, SocketAddr, bool)>,
 }
 
@@ -44,29 +44,29 @@ impl Kept {
     }
 }
 
-/// What ipvsadm did to a service.
+/// The manual changes that ipvsadm made to a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hand {
-    /// The file whose service it changed; none: the service is its own.
+    /// The file that defines the changed service, or `None` if ipvsadm created the service.
     pub over: Option<String>,
-    /// It deleted the file's service. One that it has added since has nothing of that.
+    /// ipvsadm deleted the file's service. A service added since then inherits nothing from the file.
     pub is_deleted: bool,
     pub service: Option<Service>,
-    /// Oldest first; none: deleted.
+    /// Oldest first. `None` marks a deleted server.
     pub servers: Vec<(SocketAddr, Option<Server>)>,
 }
 
-/// A real server that an admin has taken out.
+/// A real server that an administrator has drained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
-    /// Its address.
+    /// The server's address.
     pub ip: IpAddr,
-    /// None: all of them.
+    /// The server's port, or `None` for all ports.
     pub port: Option<u16>,
 }
 
 impl Drain {
-    /// Whether it means that one.
+    /// Whether this drain applies to `server`.
     pub fn covers(&self, server: SocketAddr) -> bool {
         self.ip == server.ip() && self.port.is_none_or(|port| port == server.port())
     }

@@ -1,4 +1,4 @@
-//! What files, checks and admins want of the table, and the changes that bring a [`Plane`] there.
+//! Computes the desired table from files, health checks and manual changes, and reconciles a [`Plane`] with it.
 //!
 //! ```text
 //!   files ─┐
@@ -6,10 +6,11 @@
 //!   checks ┘            └─▶ effects: log lines, scripts, iSCSI sessions to be asked away
 //! ```
 //!
-//! - The hand beats a file until that file changes. Only a service that was deleted whole is back at any reload: who cleared the table
-//!   expects a reload to mend that.
-//! - Nothing but the hand takes a server away from its connections. One that is down, or that left its file, has weight 0 first.
-//! - What the plane has and nobody here ever set is left alone: a kernel's ip_vs may have other users.
+//! - A manual change (`hand`) overrides a file until that file changes. The exception is a deleted service, which returns at any
+//!   reload, because an administrator who cleared the table expects a reload to restore it.
+//! - Only a manual change removes a server while it has connections. A server that is down, or was removed from its file, gets
+//!   weight 0 first.
+//! - Services in the plane that this director never created are left alone, because the kernel's ip_vs may have other users.
 
 mod direct;
 mod hand;
@@ -36,47 +37,47 @@ pub use crate::report::{ServerReport, ServiceReport};
 pub use crate::standing::Standing;
 use crate::standing::{Memory, Plan};
 
-/// What the director cannot do by itself.
+/// An action that the director's caller must perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// A line for the log.
+    /// An informational log line.
     Note(String),
-    /// One that an admin should see.
+    /// A log line that an administrator should see.
     Warning(String),
-    /// A program is to be run.
+    /// Run a script.
     Run(Script),
-    /// The iSCSI sessions of that server are to be asked to log out.
+    /// Ask the iSCSI sessions of this server to log out.
     AskAway(ServiceKey, SocketAddr),
 }
 
-/// A file that was read.
+/// A parsed configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct File {
-    /// Where it is.
+    /// The file's path.
     pub path: String,
-    /// Another one for another text.
+    /// A checksum that changes with the file's text.
     pub print: u32,
-    /// What it says.
+    /// The desired state that the file describes.
     pub wanted: Wanted,
 }
 
-/// See the crate.
+/// Holds the desired and the actual state of all services, and reconciles them.
 #[derive(Debug, Default)]
 pub struct Director {
     hand: BTreeMap<ServiceKey, Hand>,
     kept: Kept,
-    /// With the path of its file.
+    /// The services from files, each with its file's path.
     wanted: BTreeMap<ServiceKey, (String, WantedService)>,
     file_timeouts: Option<Timeouts>,
-    /// The files were not read since the start: these services may be theirs, and stay as they are.
+    /// Set until the files have been read for the first time. These services may come from files, so they are left unchanged.
     held: Option<BTreeSet<ServiceKey>>,
     drains: Vec<Drain>,
     health: BTreeMap<Check, Health>,
     memories: BTreeMap<ServiceKey, Memory>,
     plans: BTreeMap<ServiceKey, Plan>,
-    /// What the plane has.
+    /// The state of the plane.
     actual: BTreeMap<ServiceKey, ServiceFigures>,
-    /// The servers in `actual`.
+    /// The number of servers in `actual`.
     server_count: usize,
     actual_timeouts: Option<Timeouts>,
     rates: Rates,
@@ -85,7 +86,8 @@ pub struct Director {
 }
 
 impl Director {
-    /// One that goes on where the last one ended. The services of files stay as they are until [`Self::set_files`].
+    /// Creates a director that resumes from the previous director's state. Services from files stay unchanged until
+    /// [`Self::set_files`].
     pub fn new(kept: Kept) -> Director {
         let mut director = Director { held: Some(kept.owned.clone()), ..Director::default() };
         for &(service, server, is_up) in &kept.verdicts {
@@ -95,7 +97,7 @@ impl Director {
         director
     }
 
-    /// Goes back to what the hand had done then.
+    /// Rolls the manual changes back to those in `kept`.
     pub fn restore(&mut self, mut kept: Kept) {
         self.hand = std::mem::take(&mut kept.hand).into_iter().collect();
         kept.owned.append(&mut self.kept.owned);
@@ -120,7 +122,7 @@ impl Director {
         }
     }
 
-    /// What the next daemon needs.
+    /// The state to pass to the next daemon.
     pub fn kept(&self) -> Kept {
         let verdicts = self
             .memories
@@ -133,7 +135,7 @@ impl Director {
         }
     }
 
-    /// These are all files from now on; an error changes nothing.
+    /// Replaces the complete set of files. On error, nothing changes.
     pub fn set_files(&mut self, files: &[File]) -> Result<(), String> {
         self.set_some_files(files)?;
         let wanted = &self.wanted;
@@ -175,55 +177,55 @@ impl Director {
         Ok(())
     }
 
-    /// Whether these files could be used together.
+    /// Checks that these files can be used together.
     pub fn check_files(files: &[File]) -> Result<(), String> {
         merged(files).map(drop)
     }
 
-    /// These servers take no new connections.
+    /// Sets the drained servers, which get no new connections.
     pub fn set_drains(&mut self, drains: &[Drain]) {
         self.drains = drains.to_vec();
     }
 
-    /// What is to be checked.
+    /// The health checks to run.
     pub fn checks(&self) -> BTreeSet<Check> {
         let servers = self.wanted.values().flat_map(|(_, service)| &service.servers);
         servers.flat_map(|server| server.checks.iter().cloned()).collect()
     }
 
-    /// What the checks have found.
+    /// Sets the latest results of the health checks.
     pub fn set_health(&mut self, health: BTreeMap<Check, Health>) {
         self.health = health;
     }
 
-    /// Whether it needs a plane.
+    /// Whether the director has any service, and so needs a plane.
     pub fn has_services(&self) -> bool {
         !self.kept.owned.is_empty() || !self.wanted.is_empty() || !self.hand.is_empty()
     }
 
-    /// Those that count now.
+    /// The timeouts currently in effect.
     pub fn timeouts(&self) -> Timeouts {
         let of_file =
             self.file_timeouts.map_or_else(Timeouts::default, |said| over(said, Timeouts::default()));
         self.kept.timeouts.unwrap_or(of_file)
     }
 
-    /// What went through all services, also those that are gone.
+    /// The total traffic of all services, including removed services.
     pub fn total(&self) -> Counters {
         self.rates.total()
     }
 
-    /// What the plane refuses to do.
+    /// The changes that the plane currently rejects.
     pub fn faults(&self) -> impl Iterator<Item = &String> {
         self.faults.values()
     }
 
-    /// What is to be done, since the last call.
+    /// Takes the effects that have accumulated since the last call.
     pub fn take_effects(&mut self) -> Vec<Effect> {
         std::mem::take(&mut self.effects)
     }
 
-    /// The daemon ends: scripts of services with `omega` are told.
+    /// Called when the daemon stops. Queues the notify scripts of services with `omega`.
     pub fn end(&mut self) {
         for (key, (_, service)) in &self.wanted {
             if let Some(memory) = self.memories.get_mut(key) {
@@ -232,7 +234,7 @@ impl Director {
         }
     }
 
-    /// The plane has this; of another plane than before, or of none, an empty list comes first.
+    /// Records the plane's current state. When the plane is replaced or closed, call this with an empty list first.
     pub fn look(&mut self, figures: Vec<ServiceFigures>, now: Mono) {
         if figures.is_empty() {
             self.actual_timeouts = None;
@@ -253,7 +255,7 @@ impl Director {
     }
 }
 
-/// `said`, where it is not 0.
+/// Overrides `old` with the nonzero values in `said`.
 fn over(said: Timeouts, old: Timeouts) -> Timeouts {
     let pick = |said: u32, old: u32| if said == 0 { old } else { said };
     Timeouts {

@@ -1,4 +1,4 @@
-//! So much a second, smoothed as ip_vs does it: every two seconds a rate goes a quarter of the way to what was counted.
+//! Per-second rates, smoothed as in ip_vs: every two seconds, a rate moves a quarter of the way to the measured value.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,20 +8,20 @@ use base::Mono;
 use lvs_model::{Counters, ServiceFigures, ServiceKey};
 
 const PERIOD: Duration = Duration::from_secs(2);
-/// Rates are kept in these parts of one.
+/// The fixed-point scale of the stored rates.
 const PARTS: u64 = 256;
 
 #[derive(Debug, Default)]
 pub struct Rates {
     sampled: Option<Mono>,
-    /// The last counters and the rates, of a service or a server of it.
+    /// The previous counters and the rates of each service and server.
     all: BTreeMap<(ServiceKey, Option<SocketAddr>), (Counters, Counters)>,
-    /// What each service had counted at the last look.
+    /// Each service's counters when they were last read.
     seen: BTreeMap<ServiceKey, Counters>,
     total: Counters,
 }
 
-/// Counters that went back were set to 0 in between.
+/// Returns the increase of each counter. A counter that decreased was zeroed in between.
 fn growth(now: Counters, before: Counters) -> Counters {
     now.zip(before, |now, before| now.checked_sub(before).unwrap_or(now))
 }
@@ -48,7 +48,7 @@ impl Rates {
         let a_second =
             |count: u64| (u128::from(count) * u128::from(PARTS) * 1000 / passed.as_millis()) as u64;
         let step = |(name, counters): (_, Counters)| {
-            // What an earlier daemon counted is not of these seconds.
+            // Traffic counted under an earlier daemon does not belong to this period.
             let start = if is_first { counters } else { Counters::default() };
             let (before, rates) = self.all.get(&name).copied().unwrap_or((start, Counters::default()));
             let toward = |grown, rate: u64| rate - rate.div_ceil(4) + a_second(grown) / 4;

@@ -1,4 +1,4 @@
-//! The table for ipvsadm, and for who wants to know why it is so.
+//! Views of the table: the listing for ipvsadm, and a report that explains the table's state.
 
 use std::net::SocketAddr;
 
@@ -11,57 +11,57 @@ use serde::{Deserialize, Serialize};
 use crate::Director;
 use crate::standing::{Planned, Standing};
 
-/// A service.
+/// The status of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceReport {
-    /// Itself.
+    /// The service's settings.
     pub service: Service,
-    /// Where a file has it.
+    /// The service's location in its file, if it has one.
     pub place: Option<String>,
-    /// ipvsadm has made or changed it.
+    /// Whether ipvsadm created or changed the service.
     pub is_by_hand: bool,
-    /// Why it is not simply there: it is deleted, leaving, or somebody else's.
+    /// Explains an unusual state: the service is deleted, is being removed, or belongs to another program.
     pub remark: Option<String>,
-    /// Enough servers are up.
+    /// Whether enough servers are up.
     pub has_quorum: bool,
-    /// What went through.
+    /// The traffic counters.
     pub counters: Counters,
-    /// The same a second.
+    /// The traffic per second.
     pub rates: Counters,
-    /// Its servers, by address.
+    /// The servers, sorted by address.
     pub servers: Vec<ServerReport>,
 }
 
-/// A server of it.
+/// The status of a real server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerReport {
-    /// As ipvsadm has it.
+    /// The server as ipvsadm lists it.
     #[serde(flatten)]
     pub view: ServerView,
-    /// How it stands.
+    /// The server's state.
     pub standing: Standing,
-    /// It is at its upper threshold.
+    /// Whether the server has reached its upper threshold.
     pub is_overloaded: bool,
-    /// ipvsadm has made or changed it.
+    /// Whether ipvsadm created or changed the server.
     pub is_by_hand: bool,
-    /// Its checks, in words, with what they found.
+    /// A description of each health check, with its results.
     pub checks: Vec<(String, Health)>,
 }
 
 impl ServiceReport {
-    /// Whether a new client finds a server.
+    /// Whether any server can accept a new client.
     pub fn is_served(&self) -> bool {
         self.servers.iter().any(|server| server.view.server.weight > 0 && !server.is_overloaded)
     }
 }
 
 impl Director {
-    /// As ipvsadm lists it.
+    /// The table as ipvsadm lists it.
     pub fn table(&self) -> TableView {
         self.table_of(self.actual.iter())
     }
 
-    /// The same with only one service.
+    /// Like `table`, with only one service.
     pub fn table_with(&self, key: &ServiceKey) -> TableView {
         self.table_of(self.actual.get_key_value(key).into_iter())
     }
@@ -98,7 +98,7 @@ impl Director {
         !self.actual.keys().any(|key| self.is_listed(key))
     }
 
-    /// All services, also those that ipvsadm does not list.
+    /// Reports on all services, including those that ipvsadm does not list.
     pub fn report(&self) -> Vec<ServiceReport> {
         let missing = self.wanted.iter().filter(|(key, _)| !self.actual.contains_key(key));
         let missing = missing.map(|(_, (_, wanted))| {

@@ -1,4 +1,4 @@
-//! How each server of a service stands, by its checks, the quorum and the time.
+//! Derives the state of each server in a service from its checks, the quorum and the time.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,46 +14,47 @@ use crate::Effect;
 use crate::hand::Agreed;
 use crate::kept::Drain;
 
-/// A slow start has so many. Meanwhile all weights count so many times, or a weight of 1 could not grow.
+/// Number of steps in a slow start. Meanwhile, all weights are multiplied by this number, because a weight of 1 could not
+/// otherwise ramp up.
 const STEPS: u32 = 10;
-/// For how long a server keeps its connections, where no file says so any more.
+/// How long a removed server keeps its connections if no file specifies a drain timeout any more.
 const DRAIN: Duration = Duration::from_secs(900);
-/// The buckets of sh, which go to the first servers of the list.
+/// Number of sh buckets. They are assigned to the first servers in the list.
 const SH_BUCKETS: usize = 256;
 /// With more servers out than this for each one in use, mh may have no bucket for those in use.
 const OUT_PER_USED_MAX: usize = 7;
 const ISCSI_PORT: u16 = 3260;
 
-/// Why a server takes new connections, or does not.
+/// A server's state, which determines whether it gets new connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Standing {
-    /// It takes them.
+    /// The server accepts new connections.
     Up,
-    /// It has come back, and takes more and more.
+    /// The server has recovered, and its weight is ramping up.
     Starting,
-    /// Its weight is 0.
+    /// The server's weight is 0.
     Quiesced,
-    /// It waits for its first check.
+    /// The server is waiting for its first check.
     Unchecked,
-    /// A check fails.
+    /// A check is failing.
     Down,
-    /// `plinth lvs drain`
+    /// The server was drained with `plinth lvs drain`.
     Drained,
-    /// It left its file, and has connections still.
+    /// The server was removed from its file, but still has connections.
     Leaving,
-    /// It is up, and too few others are.
+    /// The server is up, but too few other servers are.
     NoQuorum,
-    /// The sorry server, in the place of the others.
+    /// The sorry server, while it replaces the other servers.
     Sorry,
     /// The sorry server, while it is not needed.
     Spare,
-    /// Its file has it, and ipvsadm has deleted it.
+    /// The server is in its file, but was deleted with ipvsadm.
     Deleted,
 }
 
 impl Standing {
-    /// For people.
+    /// The state's name for display.
     pub fn word(self) -> &'static str {
         match self {
             Standing::Up => "up",
@@ -70,17 +71,17 @@ impl Standing {
         }
     }
 
-    /// Whether clients that nothing but the director binds to it go elsewhere at once.
+    /// Whether clients that only the director binds to the server (through templates or UDP entries) move elsewhere immediately.
     pub(crate) fn lets_go(self) -> bool {
         matches!(self, Standing::Down | Standing::Leaving | Standing::Spare | Standing::Drained)
     }
 }
 
-/// A service as the plane should have it.
+/// The desired state of a service in the plane.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub service: Service,
-    /// Nobody wants it any more.
+    /// The service is no longer configured.
     pub is_leaving: bool,
     pub has_quorum: bool,
     /// Oldest first.
@@ -114,7 +115,7 @@ impl Plan {
 pub(crate) struct Planned {
     pub server: Server,
     pub standing: Standing,
-    /// The weight that ipvsadm lists; none: it does not list it.
+    /// The weight that ipvsadm lists, or `None` if it does not list the server.
     pub listed: Option<u32>,
     /// Its weight is 0 because of a check or the director, and not because the administrator set that.
     pub is_taken_out: bool,
@@ -131,7 +132,7 @@ impl Planned {
     }
 }
 
-/// What a service's past counts for.
+/// The history of a service, as far as it affects the plan.
 #[derive(Debug, Default)]
 pub(crate) struct Memory {
     servers: BTreeMap<SocketAddr, Past>,
@@ -141,14 +142,14 @@ pub(crate) struct Memory {
 
 #[derive(Debug, Default)]
 struct Past {
-    /// None: it is no server of a file, or was not looked at.
+    /// `None` if the server does not come from a file, or has not been evaluated yet.
     is_up: Option<bool>,
     came_back: Option<Mono>,
     left: Option<Mono>,
     is_iscsi: bool,
 }
 
-/// What is known at a moment.
+/// The inputs to a plan at one moment.
 pub(crate) struct Known<'a> {
     pub health: &'a BTreeMap<Check, Health>,
     pub drains: &'a [Drain],
@@ -169,7 +170,7 @@ impl Memory {
             || self.servers.get(&server).is_some_and(|p| p.is_iscsi)
     }
 
-    /// keepalived's `omega`.
+    /// Implements keepalived's `omega`.
     pub fn end(&mut self, wanted: &WantedService, effects: &mut Vec<Effect>) {
         let had_quorum = self.has_quorum.take() == Some(true);
         if wanted.omega {
@@ -218,7 +219,7 @@ impl Memory {
                 health().find_map(|(check, h)| h.filter(|h| h.is_up == Some(false)).map(|h| (check, h)));
             let all_pass = health().all(|(_, health)| health.is_some_and(|h| h.is_up == Some(true)));
             let was_up = past.is_up.unwrap_or(!wanted.alpha || wanted.checks.is_empty());
-            // A check that is new changes nothing before its verdict.
+            // A new check has no effect until its first verdict.
             let is_up = all_pass || (was_up && failing.is_none());
             let name = format!("{key}: {}", server.address);
             if let Some((check, health)) = failing.filter(|_| was_up) {
@@ -239,7 +240,7 @@ impl Memory {
                 let standing = if failing.is_some() { Standing::Down } else { Standing::Unchecked };
                 return Planned::out(server, standing, wanted.inhibit);
             }
-            // Who set a weight by hand means that one.
+            // A weight set with ipvsadm overrides the weights that checks request.
             if server.weight == wanted.server.weight {
                 let asked = health().filter_map(|(_, health)| health?.weight).min();
                 server.weight = asked.unwrap_or(server.weight).min(WEIGHT_MAX);
@@ -289,7 +290,7 @@ impl Memory {
     }
 
     fn start_slowly(&mut self, scheduler: Scheduler, lasts_ms: u32, servers: &mut [Planned], now: Mono) {
-        // For the others a weight is a limit, a rank or a part of a hash table, or means nothing.
+        // For the other schedulers, a weight is a limit, a rank or a share of a hash table, or is ignored.
         let shares = matches!(scheduler, Scheduler::Wrr | Scheduler::Wlc | Scheduler::Sed | Scheduler::Nq);
         let mut step_of = |planned: &Planned| {
             let past =
@@ -315,8 +316,8 @@ impl Memory {
         }
     }
 
-    /// Adds to `plan` the servers of `actual` that nobody wants and that keep their connections; gives the others, each with
-    /// whether its time is over.
+    /// Adds to `plan` the servers in `actual` that are no longer configured but keep their connections. Returns the other
+    /// unconfigured servers, each with whether its drain timeout cuts off active connections.
     pub fn keep_leaving(
         &mut self,
         plan: &mut Plan,
@@ -329,7 +330,7 @@ impl Memory {
         for figures in actual.servers.iter().filter(|figures| !wanted.contains(&figures.server.address)) {
             let past = self.servers.entry(figures.server.address).or_default();
             past.is_up = None;
-            // Its numbers are of before its weight was 0: a connection may have begun since.
+            // The counts were read before the weight became 0, so a connection may have started since.
             let is_new = past.left.is_none() && figures.server.weight != 0;
             let is_late = now.since(*past.left.get_or_insert(now)) >= limit;
             if is_late || (!is_new && figures.active + figures.inactive == 0) {
@@ -341,7 +342,7 @@ impl Memory {
         gone
     }
 
-    /// Forgets the servers that `plan` does not have.
+    /// Forgets the servers that are not in `plan`.
     pub fn trim(&mut self, plan: &Plan) {
         if self.servers.len() > plan.servers.len() {
             self.servers.retain(|address, _| plan.servers.iter().any(|p| p.server.address == *address));

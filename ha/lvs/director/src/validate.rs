@@ -1,4 +1,4 @@
-//! What no plane could do.
+//! Rejects settings that no plane could implement.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! What `plinth lvs` asks the node daemon.
+//! The requests that `plinth lvs` sends to the node daemon.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,17 +8,17 @@ use lvs_model::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The operations, beside those of ipvsadm ([`lvs_model::api::op`]).
+/// The operations in addition to those of ipvsadm ([`lvs_model::api::op`]).
 pub mod op {
-    /// Gives a [`super::Status`]; lists of its services may come before, as its progress.
+    /// Returns a [`super::Status`]. Lists of its services may arrive first, as progress messages.
     pub const STATUS: &str = "lvs.status";
-    /// A [`super::Where`] gives an [`super::Explanation`].
+    /// Takes a [`super::Where`] and returns an [`super::Explanation`].
     pub const EXPLAIN: &str = "lvs.explain";
-    /// Gives what was [`super::Loaded`].
+    /// Reloads the files and returns a [`super::Loaded`].
     pub const RELOAD: &str = "lvs.reload";
-    /// The same, after a path was added.
+    /// Adds a file's path, then reloads.
     pub const USE: &str = "lvs.use";
-    /// The same, after one was taken away.
+    /// Removes a file's path, then reloads.
     pub const FORGET: &str = "lvs.forget";
     /// Takes a [`super::DrainWish`].
     pub const DRAIN: &str = "lvs.drain";
@@ -26,16 +26,16 @@ pub mod op {
     pub const PATH: &str = "lvs.path";
 }
 
-/// Who forwards.
+/// The data path that forwards packets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Way {
-    /// The fastest of the next three that works, for each interface.
+    /// For each interface, the fastest of the next three that works.
     #[default]
     Auto,
-    /// The program, in the interface's driver.
+    /// The BPF program, in the interface's driver.
     Xdp,
-    /// The program, at the ingress of traffic control.
+    /// The BPF program, at the traffic control ingress hook.
     Tc,
     /// The daemon.
     Packet,
@@ -44,7 +44,7 @@ pub enum Way {
 }
 
 impl Way {
-    /// As its option is called.
+    /// The name of the corresponding command-line option.
     pub fn word(self) -> &'static str {
         match self {
             Way::Auto => "auto",
@@ -56,14 +56,14 @@ impl Way {
     }
 }
 
-/// `plinth lvs path`
+/// The settings of `plinth lvs path`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathSettings {
-    /// Who forwards.
+    /// The data path.
     pub way: Way,
-    /// Those that get the program; none: all that need it.
+    /// The interfaces that get the program. If empty, all that need it.
     pub interfaces: Vec<String>,
-    /// Room for connections and templates.
+    /// The table's capacity for connections and templates.
     pub connections: u32,
     /// When new connections are scheduled.
     #[serde(default)]
@@ -81,50 +81,50 @@ impl Default for PathSettings {
     }
 }
 
-/// `plinth lvs drain` and `undrain`
+/// The request of `plinth lvs drain` and `undrain`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct DrainWish {
-    /// Which.
+    /// The real server.
     pub server: Drain,
-    /// It is to be out.
+    /// True to drain the server, false to undrain it.
     pub is_drained: bool,
 }
 
-/// What the files say.
+/// A summary of the loaded files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loaded {
-    /// Their paths.
+    /// The files' paths.
     pub files: Vec<String>,
-    /// Virtual services.
+    /// Number of virtual services.
     pub services: usize,
-    /// Their real servers.
+    /// Number of real servers.
     pub servers: usize,
-    /// Checks that differ from each other.
+    /// Number of distinct checks.
     pub checks: usize,
-    /// VRRP instances.
+    /// Number of VRRP instances.
     pub routers: usize,
-    /// What their authors should know.
+    /// Notices for the files' authors.
     pub notices: Vec<String>,
 }
 
-/// A director.
+/// The status of a director.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Status {
-    /// What an admin has chosen.
+    /// The settings that the administrator has chosen.
     pub settings: PathSettings,
-    /// How it forwards; none: it has no service.
+    /// The active data path, or `None` if the director has no service.
     pub path: Option<PathStatus>,
-    /// It may be given the virtual addresses.
+    /// Whether the director is ready to take the virtual addresses.
     pub is_ready: bool,
-    /// Its files.
+    /// The loaded files.
     pub loaded: Loaded,
-    /// Its services.
+    /// The status of each service.
     pub services: Vec<ServiceReport>,
-    /// What went through all of them.
+    /// The total traffic of all services.
     pub total: Counters,
-    /// Real servers that an admin has taken out.
+    /// The real servers that an administrator has drained.
     pub drains: Vec<Drain>,
-    /// Other directors; none: it tells nobody of its connections.
+    /// The state of connection sync with other directors, or `None` if sync is off.
     pub sync: Option<sync::View>,
     /// Some virtual addresses that get no new connections here, because they are not local. That is normal on a backup.
     #[serde(default)]
@@ -132,46 +132,46 @@ pub struct Status {
     /// Services whose recent new connections were all stopped by the firewall or routing, where that may be intended. Otherwise it is a problem.
     #[serde(default)]
     pub blocked: Vec<String>,
-    /// Its virtual routers.
+    /// The status of each virtual router.
     pub routers: Vec<vrrp::View>,
-    /// What is not as it should be.
+    /// Current problems.
     pub problems: Vec<String>,
 }
 
-/// How a director forwards.
+/// The status of a director's data path.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PathStatus {
-    /// Not what was chosen where that was `auto`, and no program could be loaded.
+    /// The data path in use. It differs from the setting if that is `auto` and no program could be loaded.
     pub way: Way,
-    /// Why not.
+    /// Why no program could be loaded.
     pub why: Option<String>,
-    /// Its interfaces and its table.
+    /// The state of the interfaces and the table.
     #[serde(flatten)]
     pub view: PathView,
-    /// What the daemon did with packets that came to it.
+    /// Statistics for the packets that reached the daemon.
     pub daemon: Option<lvs_trap::View>,
 }
 
-/// Where does this client go?
+/// A request to explain which server a client is sent to.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Where {
-    /// Of this service.
+    /// The service that the client connects to.
     pub service: ServiceKey,
-    /// Its packet's protocol.
+    /// The protocol of the client's packet.
     pub protocol: Protocol,
-    /// Port 0: any.
+    /// The client's address. Port 0 means any port.
     pub client: SocketAddr,
-    /// What it sends to.
+    /// The address that the client sends to.
     pub destination: SocketAddr,
 }
 
-/// The answer.
+/// The reply to a `Where` request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Explanation {
-    /// What becomes of its next packet.
+    /// What will happen to the client's next packet.
     pub choice: Choice,
-    /// Sentences.
+    /// The explanation, as sentences.
     pub why: Vec<String>,
-    /// Some of the connections that it has.
+    /// Some of the client's current connections.
     pub connections: Vec<Connection>,
 }

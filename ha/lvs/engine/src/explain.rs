@@ -1,4 +1,4 @@
-//! Why does this client go there?
+//! Explains why a client is sent to a particular server.
 
 use std::net::SocketAddr;
 
@@ -7,7 +7,7 @@ use lvs_model::{Choice, Connection, Scheduler, Shared, Tuple};
 use crate::api::{Explanation, ServerReport, ServiceReport, Standing, Status, Where};
 use crate::{lock, path};
 
-/// Connections of the client that are shown.
+/// Maximum number of the client's connections that are shown.
 const SHOWN_MAX: usize = 20;
 
 pub fn explain(plane: Option<&Shared>, status: &Status, question: &Where) -> Result<Explanation, String> {
@@ -103,7 +103,7 @@ fn rule(scheduler: Scheduler) -> &'static str {
     }
 }
 
-/// How a server stands, and what would change that.
+/// Describes a server's state, and what would change it.
 fn stands(server: &ServerReport) -> String {
     let view = &server.view;
     let load = format!(

@@ -1,6 +1,7 @@
-//! The director's files: those in one folder, which are mostly links.
+//! The director's configuration files: the entries of one directory, which are mostly symbolic links.
 //!
-//! keepalived's and ldirectord's own places are not read unasked: these programs may still run here.
+//! The default locations of keepalived and ldirectord are not read automatically, because those programs may still be running on
+//! this host.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -14,26 +15,26 @@ use lvs_model::{sync, vrrp};
 
 use crate::api::Loaded;
 
-/// Below the root.
+/// The directory, relative to the root.
 pub const FOLDER: &str = "/etc/plinth/lvs";
 const FILES_MAX: usize = 256;
 const ENDINGS: [&str; 2] = ["conf", "cf"];
 
-/// All files together.
+/// The combined contents of all files.
 #[derive(Default)]
 pub struct Read {
     pub files: Vec<File>,
     pub vrrp: vrrp::Setup,
     pub sync: Option<sync::Settings>,
     pub loaded: Loaded,
-    /// Why a file was left out; see [`read_at_start`].
+    /// Why a file was skipped; see [`read_at_start`].
     pub first_error: Option<String>,
 }
 
-/// What tells that a file is another one: inode, size, time of change.
+/// The metadata that reveals a change to a file: inode, size and ctime.
 type Stamp = Option<(u64, u64, i64, i64)>;
 
-/// Files that are read again when they have changed.
+/// Files that are reloaded automatically when they change.
 #[derive(Default)]
 pub struct Watched {
     paths: Vec<PathBuf>,
@@ -74,13 +75,14 @@ fn stamps(paths: &[PathBuf]) -> Vec<Stamp> {
 }
 
 impl Watched {
-    /// Only once it is as at the look before: an editor may be half-way through it.
+    /// Reports a change only once the files are unchanged since the previous call, because an editor may be halfway through
+    /// writing them.
     pub fn has_changed(&mut self) -> bool {
         let now = stamps(&self.paths);
         std::mem::replace(&mut self.seen, now) == self.seen && self.seen != self.read
     }
 
-    /// The first file whose text no longer says what is in force.
+    /// Returns the first file whose text no longer matches the loaded configuration.
     pub fn edited(&mut self) -> Option<String> {
         self.in_force.iter_mut().find_map(|file| file.differs().then(|| file.path.clone()))
     }
@@ -114,17 +116,17 @@ fn entries(root: &Root) -> Result<Vec<PathBuf>, String> {
     Ok(all)
 }
 
-/// Where an entry leads: what it includes is looked for beside that.
+/// Resolves a directory entry to its target. Includes are resolved relative to the target.
 fn target(entry: &Path) -> PathBuf {
     entry.read_link().map_or_else(|_| entry.to_owned(), |to| entry.with_file_name("").join(to))
 }
 
-/// The paths of all of them.
+/// Lists the paths of all the director's files.
 pub fn listed(root: &Root) -> Result<Vec<String>, String> {
     Ok(entries(root)?.iter().map(|entry| target(entry).display().to_string()).collect())
 }
 
-/// Adds a link to `path`, and gives it; none: it is one of them already.
+/// Creates a link to `path` and returns it. Returns `None` if `path` is already one of the director's files.
 pub fn link(root: &Root, path: &str) -> Result<Option<PathBuf>, String> {
     if listed(root)?.iter().any(|own| own == path) {
         return Ok(None);
@@ -147,7 +149,7 @@ pub fn link(root: &Root, path: &str) -> Result<Option<PathBuf>, String> {
     Ok(Some(link))
 }
 
-/// The link that leads to `path`.
+/// Finds the link that points to `path`.
 pub fn link_to(root: &Root, path: &str) -> Result<PathBuf, String> {
     let found =
         entries(root)?.into_iter().find(|entry| entry == Path::new(path) || target(entry) == Path::new(path));
@@ -166,7 +168,7 @@ pub fn unlink(link: &Path) -> Result<(), String> {
     removed.map_err(|e| format!("{}: {e}", link.display()))
 }
 
-/// What these files say, if they can be used together.
+/// Summarises these files, if they can be used together.
 pub fn check(paths: &[String]) -> Result<Loaded, String> {
     read(paths, &mut Watched::default()).map(|read| read.loaded)
 }
@@ -185,7 +187,7 @@ pub fn read_at_start(paths: &[String], watched: &mut Watched) -> Result<Read, St
 }
 
 pub fn read(paths: &[String], watched: &mut Watched) -> Result<Read, String> {
-    // A wrong file is tried again when it has changed again.
+    // An invalid file is retried when it next changes.
     watched.read = stamps(&watched.paths);
     let (mut all, mut to_watch, mut in_force) = (Read::default(), Vec::new(), Vec::new());
     for path in paths {

@@ -1,4 +1,4 @@
-//! The director of a node: its files, its threads, and the parts that it puts together.
+//! A node's director: its files, its threads, and the components that it ties together.
 //!
 //! ```text
 //!   /etc/plinth/lvs ─▶ lvs_conf ─┬─▶ lvs_checks ─┐
@@ -6,8 +6,8 @@
 //!                                └─▶ lvs_router ◀──────── may it take the address? ────┘
 //! ```
 //!
-//! It has no thread and nothing in the kernel before it has a service or a virtual router. What it has in the kernel stays when the
-//! daemon ends, and the next one takes it over.
+//! The director starts no thread and creates no kernel state until it has a service or a virtual router. Its kernel state
+//! outlives the daemon, and the next daemon takes it over.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -40,41 +40,42 @@ pub use crate::files::{FOLDER, check};
 use crate::running::{EDITED, Running};
 use crate::signs::Signs;
 
-/// Between two pieces of the data path's housework.
+/// The interval between housekeeping steps of the data path.
 const TICK: Duration = Duration::from_millis(250);
-/// Of a glance.
+/// How long `glance` waits for the director's lock.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Between two looks at files.
+/// The interval between checks of the files.
 const LOOK: Duration = Duration::from_secs(1);
-/// So many of these between two looks for the cluster's nodes and key.
+/// Number of file checks between two lookups of the cluster's nodes and key.
 const LOOKS_A_SEARCH: u32 = 10;
 
-/// What the director needs of its node.
+/// The services that the director needs from its node.
 pub trait Node: Send + Sync {
-    /// What datagrams to other directors are to prove; none: the node has no key.
+    /// The key that authenticates datagrams to other directors, or `None` if the node has no key.
     fn key(&self) -> Result<Option<Vec<u8>>, String>;
-    /// The other nodes of its cluster; none: it is in none.
+    /// The other nodes of the cluster, or `None` if the node is not in a cluster.
     fn peers(&self) -> Result<Option<sync::Settings>, String>;
-    /// Asks the iSCSI sessions with these connections to log out: the target's end of each, and the other one.
+    /// Asks the iSCSI sessions with these connections to log out. Each connection is given as the target's end and the remote
+    /// end.
     fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> Result<(), String>;
 }
 
-/// See the crate.
+/// The load balancer of one node.
 pub struct Engine {
     root: Root,
     node: Arc<dyn Node>,
     running: Mutex<Running>,
-    /// Held while files are read, which may take as long as the name service does.
+    /// Held while files are read, which may block on the name service.
     watched: Mutex<Watched>,
-    /// Until the threads run.
+    /// Held here until the threads start.
     woken: Mutex<Option<Receiver<()>>>,
     signs: Arc<Signs>,
-    /// What the last glance saw.
+    /// The result of the last `glance`.
     seen: Mutex<Arc<Status>>,
 }
 
 impl Engine {
-    /// Goes on with what the last daemon left, and with the files. What is wrong with either is in its status.
+    /// Starts from the previous daemon's state and from the files. Problems with either appear in the status.
     pub fn start(root: &Root, node: Arc<dyn Node>) -> Arc<Engine> {
         let (wake, woken) = sync_channel(1);
         let signs = Arc::new(Signs::new(wake));
@@ -102,7 +103,7 @@ impl Engine {
         engine
     }
 
-    /// Does something that may give the threads work.
+    /// Runs `work` under the lock, then starts or wakes the threads if they have something to do.
     fn with<T>(self: &Arc<Self>, work: impl FnOnce(&mut Running) -> T) -> T {
         let mut running = lock(&self.running);
         let was_at_work = running.is_at_work();
@@ -119,7 +120,8 @@ impl Engine {
                     );
                 }
             }
-            // A thread that is at work wakes up with each tick. Waking it for every change would make that cost grow with the table.
+            // An active thread wakes up on each tick anyway. Waking it for every change would make the cost of a change grow with
+            // the table.
             if !was_at_work {
                 self.signs.wake();
             }
@@ -127,18 +129,18 @@ impl Engine {
         done
     }
 
-    /// Whether this director may be given the virtual addresses: it has its table, and the connections of the others.
+    /// Whether this director is ready to take the virtual addresses: it has its table and the other directors' connections.
     pub fn is_ready(&self) -> bool {
         self.signs.is_ready.load(Ordering::Acquire)
     }
 
-    /// Why it forwards nothing, where that is so.
+    /// Returns the reason if the director is not forwarding.
     pub fn unfit(&self) -> Option<String> {
         let stalled = || health::verdict().device_problem(HEALTH_SCOPE).map(ToString::to_string);
         lock(&self.signs.unfit).clone().or_else(stalled)
     }
 
-    /// `ipvsadm`
+    /// Applies changes from `ipvsadm`.
     pub fn change(self: &Arc<Self>, changes: &[Change]) -> Vec<Option<Refusal>> {
         if changes.iter().any(|change| matches!(change, Change::StartDaemon(..))) {
             self.search();
@@ -146,23 +148,24 @@ impl Engine {
         self.with(|running| running.change(changes))
     }
 
-    /// `ipvsadm -L`
+    /// Returns the table for `ipvsadm -L`.
     pub fn table(&self, only: Option<ServiceKey>) -> Result<TableView, String> {
         lock(&self.running).table(only)
     }
 
-    /// `ipvsadm -L -c`, piece by piece.
+    /// Streams the connections for `ipvsadm -L -c`, in chunks.
     pub fn connections(&self, piece: &mut dyn FnMut(&[Connection])) -> Result<(), String> {
         let plane = lock(&self.running).plane();
         plane.map_or(Ok(()), |plane| path::walk(&plane, piece))
     }
 
-    /// All that there is to say.
+    /// Returns the full status.
     pub fn status(&self) -> Status {
         lock(&self.running).status()
     }
 
-    /// The same for the node's status and metrics, which do not wait for a director that is busy: then it is that of the last time.
+    /// Returns the status for the node's status and metrics, which must not block on a busy director. If the director stays busy,
+    /// returns the previous status.
     pub fn glance(&self) -> Arc<Status> {
         let began = Instant::now();
         while began.elapsed() < PATIENCE {
@@ -182,7 +185,7 @@ impl Engine {
         Arc::new(old)
     }
 
-    /// Where a client goes, and why.
+    /// Explains which server a client is sent to, and why.
     pub fn explain(&self, question: &Where) -> Result<Explanation, String> {
         let (plane, status) = {
             let mut running = lock(&self.running);
@@ -191,7 +194,7 @@ impl Engine {
         explain::explain(plane.as_ref(), &status, question)
     }
 
-    /// Reads the files again. Where one is wrong, nothing changes.
+    /// Reloads the files. If any file is invalid, nothing changes.
     pub fn reload(self: &Arc<Self>) -> Result<Loaded, String> {
         self.load(&mut lock(&self.watched))
     }
@@ -202,14 +205,14 @@ impl Engine {
         self.with(|running| running.load(read))
     }
 
-    /// For the cluster's nodes and its key, once these matter.
+    /// Looks up the cluster's nodes and key, once there is a plane that needs them.
     fn search(&self) {
         let has_plane = lock(&self.running).plane().is_some();
         let others = has_plane.then(|| sharing::Others::of(self.node.as_ref()));
         lock(&self.running).set_others(others);
     }
 
-    /// From now on that file is one of the director's.
+    /// Adds a file to the director's configuration.
     pub fn use_file(self: &Arc<Self>, path: &str) -> Result<Loaded, String> {
         let mut watched = lock(&self.watched);
         let link = files::link(&self.root, path)?;
@@ -220,35 +223,36 @@ impl Engine {
         }
     }
 
-    /// No more.
+    /// Removes a file from the director's configuration.
     pub fn forget_file(self: &Arc<Self>, path: &str) -> Result<Loaded, String> {
         let mut watched = lock(&self.watched);
         files::unlink(&files::link_to(&self.root, path)?)?;
         self.load(&mut watched).map_err(|why| format!("it is forgotten, and its services stay: {why}"))
     }
 
-    /// Takes a real server out, or lets it in again.
+    /// Drains or undrains a real server.
     pub fn drain(self: &Arc<Self>, wish: &DrainWish) -> Result<(), String> {
         self.with(|running| running.drain(wish))
     }
 
-    /// Forwards in another way from now on, with the connections that there are.
+    /// Switches to another data path, keeping the existing connections.
     pub fn set_path(self: &Arc<Self>, settings: PathSettings) -> Result<(), String> {
         self.with(|running| running.set_path(settings))
     }
 
-    /// Virtual routers give their addresses to others.
+    /// Makes the virtual routers hand their addresses over to other directors.
     pub fn hand_over(&self) {
         lock(&self.running).hand_over();
     }
 
-    /// The daemon ends.
+    /// Stops the director because the daemon is exiting.
     pub fn stop(&self, limit: Duration) {
         lock(&self.running).stop(limit);
     }
 }
 
-/// Takes out of the kernel what a daemon that has ended left there, and forgets what ipvsadm had set. Says whether there was something.
+/// Removes the kernel state that a stopped daemon left behind, and discards ipvsadm's changes. Returns whether there was anything
+/// to remove.
 pub fn withdraw(root: &Root) -> Result<bool, String> {
     let (left, _) = journal::read(root).map_err(|e| e.to_string())?;
     if !left.is_open {
@@ -287,7 +291,7 @@ fn tend(engine: &Weak<Engine>, woken: &Receiver<()>) {
     }
 }
 
-/// What may wait for a disk or the name service.
+/// The thread for work that may block on a disk or the name service.
 fn look(engine: &Weak<Engine>) {
     let (mut searched, mut was_edited) = (Instant::now(), false);
     let probe = Probe::new(Subject {
@@ -296,7 +300,7 @@ fn look(engine: &Weak<Engine>) {
         stall_timeout: STALL_TIMEOUT,
         remedy: "check the name service and the file systems behind `ls -lL /etc/plinth/lvs`".into(),
     });
-    // Without it, the director's thread notices a flush with its next tick.
+    // Without the watcher, the director's thread notices a flush on its next tick.
     let flushes =
         FlushWatcher::open().inspect_err(|e| tracing::debug!("lvs: cannot watch nftables: {e}")).ok();
     loop {

@@ -1,4 +1,4 @@
-//! The data path: a plane, and the trap beside it.
+//! The data path: a plane and its trap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
@@ -14,14 +14,14 @@ use lvs_trap::{Blocked, Trap};
 use crate::api::{PathSettings, PathStatus, Way};
 use crate::lock;
 
-/// Connections that are given to a plane while packets wait for it.
+/// Number of connections loaded into a plane per lock acquisition, because packets wait meanwhile.
 const PIECE: usize = 2048;
 
 pub struct DataPath {
     pub plane: Shared,
-    /// The same, where it is the daemon's own.
+    /// The same plane, if it is the daemon's own table.
     pub table: Option<Arc<Mutex<Table>>>,
-    /// The same, where it is ip_vs.
+    /// The same plane, if it is ip_vs.
     pub kernel: Option<Arc<Mutex<Ipvs>>>,
     way: Way,
     scheduling: Scheduling,
@@ -30,7 +30,7 @@ pub struct DataPath {
 }
 
 impl DataPath {
-    /// Where there was none before: a machine that can have no trap gets nothing else either.
+    /// Opens a data path when none existed before. If the host cannot support a trap, nothing else is set up either.
     pub fn first(settings: &PathSettings) -> Result<DataPath, String> {
         if settings.way == Way::Kernel {
             return DataPath::open(settings);
@@ -87,7 +87,7 @@ impl DataPath {
         }
     }
 
-    /// From now on what reaches the kernel's stack for these comes to the daemon.
+    /// Diverts packets for these services to the daemon when they reach the kernel's stack.
     pub fn catch(
         &mut self,
         services: &[(Service, Vec<Server>)],
@@ -129,7 +129,8 @@ impl DataPath {
         self.trap.as_mut().map_or(Ok(Vec::new()), |trap| trap.blocked(services))
     }
 
-    /// Those of the first virtual addresses that routing keeps from the `input` hook.
+    /// Returns the virtual addresses that routing does not deliver to the `input` hook. Only the first 256 addresses are looked
+    /// up.
     pub fn absent_addresses(
         &self,
         services: impl Iterator<Item = ServiceKey>,
@@ -147,7 +148,7 @@ impl DataPath {
         Ok(addresses.into_iter().take(LOOKUPS_MAX).filter(is_absent).collect())
     }
 
-    /// The daemon forwards no more: from now on the rules drop what it would have had.
+    /// Stops the daemon's forwarding. From now on, the rules drop the packets that the daemon would have received.
     pub fn stand_still(&mut self) {
         self.trap = None;
     }
@@ -161,7 +162,7 @@ impl DataPath {
         PathStatus { way: self.way, why: self.why.clone(), view, daemon: self.trap.as_ref().map(Trap::view) }
     }
 
-    /// From now on its program meets packets, and none of an earlier daemon does.
+    /// Activates this data path's programs, and removes those of any earlier daemon.
     pub fn attach(&self) -> Result<(), String> {
         if self.table.is_some() || self.kernel.is_some() {
             return withdraw_programs();
@@ -169,13 +170,14 @@ impl DataPath {
         lock(&self.plane).tend(reactor::clock::now()).map_err(|fault| fault.0)
     }
 
-    /// Says how many found no room.
+    /// Loads connections into the plane, and returns how many did not fit.
     pub fn adopt(&self, connections: &[Connection]) -> Result<usize, String> {
         let adopt = |piece| lock(&self.plane).adopt(piece, reactor::clock::now()).map_err(|fault| fault.0);
         connections.chunks(PIECE).map(adopt).sum()
     }
 
-    /// Takes it out of the kernel. A trap that `stays` drops the packets of services until the next one is there.
+    /// Removes the data path from the kernel. With `trap_stays`, the trap drops the services' packets until the next data path is
+    /// ready.
     pub fn close(mut self, owned: &[ServiceKey], trap_stays: bool) -> Result<(), String> {
         if self.kernel.is_some() {
             let mut plane = lock(&self.plane);
@@ -184,7 +186,7 @@ impl DataPath {
         }
         let mut untrapped = Ok(());
         if !trap_stays {
-            // Also that of an earlier daemon.
+            // This also removes an earlier daemon's trap.
             let trap =
                 self.trap.take().map_or_else(|| Trap::start(Arc::clone(&self.plane), self.scheduling), Ok);
             untrapped = trap.and_then(|trap| trap.close()).map_err(|e| e.to_string());
@@ -205,7 +207,7 @@ pub fn connections(plane: &Shared) -> Result<Vec<Connection>, String> {
     Ok(all)
 }
 
-/// This machine's address towards each server with full NAT, where it has a route.
+/// Returns this host's source address for each full NAT server that it has a route to.
 fn sources(services: &[(Service, Vec<Server>)]) -> Result<BTreeMap<IpAddr, IpAddr>, String> {
     let servers = services.iter().flat_map(|(_, servers)| servers).filter(|s| s.forward == Forward::FullNat);
     let servers: BTreeSet<IpAddr> = servers.map(|server| server.address.ip()).collect();
@@ -216,7 +218,7 @@ fn sources(services: &[(Service, Vec<Server>)]) -> Result<BTreeMap<IpAddr, IpAdd
     Ok(servers.into_iter().filter_map(|ip| Some((ip, kernel.route(ip).ok()?.source?))).collect())
 }
 
-/// Gives all connections to `piece`, without holding the plane meanwhile.
+/// Passes all connections to `piece` in chunks, without holding the plane's lock during the callback.
 pub fn walk(plane: &Shared, piece: &mut dyn FnMut(&[Connection])) -> Result<(), String> {
     let (mut from, mut found) = (Some(0), Vec::new());
     while let Some(at) = from {

@@ -1,4 +1,5 @@
-//! What the director does beside its rounds, one thing after the other: a script that hangs keeps no dead server in the table.
+//! Runs scripts and other jobs sequentially, outside the director's rounds, so that a hung script cannot keep a dead server in
+//! the table.
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
@@ -35,7 +36,7 @@ impl Scripts {
         }
     }
 
-    /// Waits for those that wait.
+    /// Waits up to `limit` for the queued jobs to finish.
     pub fn finish(&mut self, limit: Duration) {
         if self.0.is_some() {
             let (tell, told) = sync_channel(1);

@@ -1,4 +1,4 @@
-//! With whom this director shares its connections, and whether it has theirs.
+//! Decides which directors this director syncs connections with, and tracks whether it has received theirs.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,10 +8,10 @@ use lvs_model::{Shared, Timeouts, sync};
 
 use crate::Node;
 
-/// For how long a director that has not all connections keeps away from the address.
+/// How long a director that lacks some connections refrains from taking the virtual address.
 const WAIT: Duration = Duration::from_secs(30);
 
-/// What the node says of other directors.
+/// The node's information about other directors.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Others {
     key: Result<Option<Vec<u8>>, String>,
@@ -23,7 +23,7 @@ impl Others {
         Others { key: node.key(), peers: node.peers() }
     }
 
-    /// A name service that is silent for a moment ends nothing.
+    /// Keeps the previous peers if the lookup failed, so that a brief name service outage does not stop the sync.
     pub fn or(self, old: Option<Others>) -> Others {
         match old.map(|old| old.peers) {
             Some(peers @ Ok(_)) if self.peers.is_err() => Others { peers, ..self },
@@ -35,13 +35,13 @@ impl Others {
 #[derive(Default)]
 pub struct Sharing {
     running: Option<(Handover, sync::Settings, Option<Vec<u8>>)>,
-    /// Since when it waits for their connections.
+    /// When the wait for the other directors' connections began.
     since: Option<Instant>,
     has_given_up: bool,
 }
 
 impl Sharing {
-    /// With those that an admin has `chosen`, or else with the cluster's nodes.
+    /// Syncs with the directors that the administrator has `chosen`, or otherwise with the cluster's nodes.
     pub fn set(
         &mut self,
         chosen: Option<&sync::Settings>,
@@ -78,7 +78,7 @@ impl Sharing {
         self.running.iter().for_each(|(handover, ..)| handover.set_timeouts(timeouts));
     }
 
-    /// Whether there is nothing to wait for.
+    /// Whether the wait for the other directors' connections is over.
     pub fn is_done(&mut self) -> bool {
         let Some(view) = self.view().filter(|view| !view.is_whole) else {
             (self.since, self.has_given_up) = (None, false);

@@ -1,15 +1,15 @@
-//! What threads tell each other without the director's lock, which a large table may hold for seconds.
+//! State that threads share without the director's lock, which can be held for seconds if the table is large.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::SyncSender;
 
 pub struct Signs {
-    /// The director may be given the virtual addresses.
+    /// Whether the director is ready to take the virtual addresses.
     pub is_ready: AtomicBool,
-    /// Why it forwards nothing.
+    /// Why the director is not forwarding.
     pub unfit: Mutex<Option<String>>,
-    /// A check has one that the table may not have yet.
+    /// A check has a verdict that the table may not reflect yet.
     pub has_verdict: AtomicBool,
     wake: SyncSender<()>,
 }
@@ -24,7 +24,7 @@ impl Signs {
         }
     }
 
-    /// A thread that is woken already sees the same.
+    /// Wakes the director's thread. If a wakeup is already pending, it has the same effect.
     pub fn wake(&self) {
         let _ = self.wake.try_send(());
     }

@@ -1,4 +1,4 @@
-//! What a director keeps in files.
+//! The state that a director stores in files.
 
 use lvs_director::{Drain, Kept};
 use lvs_model::Connection;
@@ -7,14 +7,14 @@ use state::Stored;
 
 use crate::api::PathSettings;
 
-/// They name clients.
+/// The files are private, because they contain client addresses.
 pub const MODE: u32 = 0o600;
 pub const SETTINGS: &str = "/var/lib/plinth/lvs.json";
 pub const LEFT: &str = "/run/plinth/lvs.json";
 pub const JOURNAL: &str = "/run/plinth/lvs.journal";
 pub const CONNECTIONS: &str = "/run/plinth/lvs-connections.json";
 
-/// What an admin has said for good.
+/// The administrator's persistent settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     pub path: PathSettings,
@@ -25,13 +25,14 @@ impl Stored for Settings {
     const VERSION: u32 = 1;
 }
 
-/// What is left to the next daemon.
+/// The state passed to the next daemon.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Left {
-    /// The kernel may have something of the data path.
+    /// The kernel may still hold part of the data path.
     pub is_open: bool,
     pub director: Kept,
-    /// Grows with each write, and selects the entries of the journal that are newer. Earlier releases have none, and no journal.
+    /// Incremented on each write. It selects the journal entries that are newer than this file. Earlier releases have neither a
+    /// generation nor a journal.
     #[serde(default)]
     pub generation: u64,
 }
@@ -40,10 +41,10 @@ impl Stored for Left {
     const VERSION: u32 = 1;
 }
 
-/// The table at the daemon's clean end, or before a change of the data path.
+/// The connection table, saved at a clean shutdown or before a change of the data path.
 #[derive(Serialize, Deserialize)]
 pub struct Connections {
-    /// By the machine's monotonic clock.
+    /// When the table was saved, by the host's monotonic clock.
     pub at_ns: u64,
     pub connections: Vec<Connection>,
 }

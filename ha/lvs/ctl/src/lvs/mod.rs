@@ -1,4 +1,4 @@
-//! `plinth lvs`: what ipvsadm has no words for.
+//! `plinth lvs`: the operations that ipvsadm has no commands for.
 
 mod names;
 mod text;
@@ -17,7 +17,7 @@ use tool::{PAUSE, Progress, SLOW, Stop, Terminal, arguments};
 
 pub use self::text::summary;
 
-/// See [`Stop::code_of`].
+/// The exit code when no daemon is running; see [`Stop::code_of`].
 const NO_DAEMON: i32 = 20;
 
 /// The load balancer: its files, its real servers, and why a client goes where. ipvsadm changes its table by hand.
@@ -142,13 +142,13 @@ struct WayWish {
     kernel: bool,
 }
 
-/// Whether a command line that begins with `lvs` goes on with one of this command's words.
+/// Whether a command line that starts with `lvs` continues with one of this command's subcommands.
 pub fn is_meant(args: &[OsString]) -> bool {
     let word = args.iter().skip(1).find(|word| *word != "--json").and_then(|word| word.to_str());
     word.is_some_and(|word| word == "help" || Command::has_subcommand(word))
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn lvs(args: &[OsString]) -> i32 {
     Terminal::run("plinth lvs", args, |args, t| match arguments::<Arguments>(args, t) {
         Ok(arguments) => {
@@ -218,7 +218,7 @@ fn show<T: serde::Serialize>(
     Ok(())
 }
 
-/// JSON comes a line each time.
+/// Prints the status repeatedly. With `json`, each status is one line.
 fn watch(interval: Duration, count: Option<u64>, json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let clear = if std::io::stdout().is_terminal() { "\x1b[H\x1b[2J" } else { "" };
     for round in 0..count.unwrap_or(u64::MAX) {
@@ -262,7 +262,7 @@ fn explain(
     }
 }
 
-/// Waits until `limit`, if there is one.
+/// Waits until the server has no active connections or `limit` has passed. Without a limit, it does not wait.
 fn drained(server: Drain, limit: Option<Duration>, json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let (began, progress, mut most) = (Instant::now(), Progress::steps("connections have ended", json), 0);
     let active = loop {

@@ -1,11 +1,11 @@
-//! Services, servers and clients as an admin names them.
+//! Parses the names that an administrator uses for services, servers and clients.
 
 use std::net::SocketAddr;
 
 use lvs_engine::api::{Drain, Status, Where};
 use lvs_model::{Connection, Family, Protocol, ServiceKey};
 
-/// An address, with a port or without.
+/// Parses an address with an optional port.
 pub fn end(text: &str) -> Result<Drain, String> {
     let with_port = text.parse().map(|at: SocketAddr| Drain { ip: at.ip(), port: Some(at.port()) });
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
@@ -13,7 +13,7 @@ pub fn end(text: &str) -> Result<Drain, String> {
     found.map_err(|_| "an address is right, as 10.0.0.1, 10.0.0.1:80 or [fd00::1]:80".into())
 }
 
-/// The one of `status` that `name` means; a mark may be there in both families.
+/// Finds the service in `status` that `name` refers to. A firewall mark may exist in both address families.
 pub fn service(name: &str, status: &Status, family: Option<Family>) -> Result<ServiceKey, String> {
     let small = name.to_lowercase();
     let behind = |kind: &str| small.strip_prefix(kind).map(|rest| rest.trim_start_matches([':', ' ']));

@@ -1,4 +1,4 @@
-//! What `plinth lvs` prints for people.
+//! The human-readable output of `plinth lvs`.
 
 use std::net::IpAddr;
 
@@ -24,7 +24,7 @@ pub fn loaded(loaded: &Loaded) -> String {
     )
 }
 
-/// A director in a few lines, for `plinth status`.
+/// Summarises a director in a few lines, for `plinth status`.
 pub fn summary(status: &Status) -> Vec<String> {
     let servers = || status.services.iter().flat_map(|service| &service.servers);
     let services = status.path.iter().map(|path| {

@@ -79,7 +79,7 @@ impl Running {
             Undo::Services(records) => self.director.restore_services(records),
             Undo::Table(kept) => self.director.restore(kept),
         }
-        // The first round takes the weight from new servers, and the second one removes them.
+        // The first round sets the weight of the new servers to 0, and the second removes them.
         self.round();
         self.round();
     }

@@ -1,4 +1,4 @@
-//! The director and all that it drives, behind one lock.
+//! The director and all components that it drives, behind one lock.
 
 mod change;
 mod status;
@@ -27,17 +27,17 @@ use crate::signs::Signs;
 use crate::stored::{LEFT, Left, MODE, SETTINGS, Settings};
 use crate::{Node, journal, lock};
 
-/// Between two comparisons of what is wanted with what is there.
+/// The interval between reconciliation rounds.
 const ROUND: Duration = Duration::from_secs(1);
-/// A large table gets this part of the time for them, and no more.
+/// With a large table, rounds take at most 1/`SHARE` of the time.
 const SHARE: u32 = 20;
-/// For how long an empty table keeps its connections: `ipvsadm -C` is mostly followed by `ipvsadm -R`.
+/// How long an empty table keeps its connections, because `ipvsadm -C` is usually followed by `ipvsadm -R`.
 const EMPTY: Duration = Duration::from_secs(10);
-/// For how long the packets of a daemon that has lost its table wait for those of the other directors.
+/// How long a daemon that has lost its table waits for the other directors' connections before it handles packets.
 const FETCHING: Duration = Duration::from_secs(5);
-/// The topic of the complaint that nothing is forwarded.
+/// The topic of the error that nothing is forwarded.
 const PATH: &str = "path";
-/// The topic of the complaint that a file waits for a reload.
+/// The topic of the error that a file has changed and needs a reload.
 pub const EDITED: &str = "edited";
 
 pub struct Running {
@@ -45,7 +45,7 @@ pub struct Running {
     node: Arc<dyn Node>,
     signs: Arc<Signs>,
     settings: Settings,
-    /// As its file has it.
+    /// The state as last written to its file.
     left: Left,
     /// The number of entries in the journal.
     journal_entries: usize,
@@ -53,14 +53,14 @@ pub struct Running {
     loaded: Loaded,
     file_sync: Option<sync::Settings>,
     path: Option<DataPath>,
-    /// Since when connections of a daemon before are fetched, and the trap waits.
+    /// When fetching the previous daemon's connections began. The trap is not started meanwhile.
     fetches: Option<Instant>,
     empty_since: Option<Instant>,
-    /// Connections that found no room, and when the last of them came.
+    /// The number of connections dropped because the table was full, and the time of the last drop.
     dropped: (u64, Option<Instant>),
     others: Option<Others>,
     sharing: Sharing,
-    /// Those that ip_vs was told to run.
+    /// The sync daemons that ip_vs was told to run.
     kernel_daemons: Vec<(Role, sync::Settings)>,
     checker: Option<Checker>,
     routers: Option<Routers>,
@@ -118,7 +118,7 @@ impl Running {
         running
     }
 
-    /// Says each once; none: it is over.
+    /// Records an error under `topic` and logs it once. `None` clears the error.
     pub fn complain(&mut self, topic: &'static str, words: Option<String>) {
         match words {
             Some(words) if self.complaints.get(topic) == Some(&words) => {}
@@ -238,7 +238,7 @@ impl Running {
         Ok(())
     }
 
-    /// A piece of housework; says whether there will be more.
+    /// Performs one housekeeping step. Returns whether more will follow.
     pub fn tend(&mut self) -> bool {
         if !self.is_at_work() {
             return false;
@@ -402,7 +402,8 @@ impl Running {
         self.has_ended = true;
         self.judge();
         self.checker = None;
-        // A connection that began after the others were told, or after the table is saved, would be reset by the next daemon.
+        // The next daemon would reset any connection that started after the last sync to the other directors, or after the table
+        // is saved.
         self.path.iter_mut().for_each(DataPath::stand_still);
         self.sharing = Sharing::default();
         if self.path.is_some() {

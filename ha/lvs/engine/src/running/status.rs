@@ -1,4 +1,4 @@
-//! What a director says of itself.
+//! The director's status reporting.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -12,11 +12,11 @@ use super::{PATH, Running};
 use crate::api::{ServiceReport, Standing, Status};
 use crate::path::DataPath;
 
-/// For how long a connection that found no room is a problem.
+/// How long a connection dropped by a full table is reported as a problem.
 const REMEMBERED: Duration = Duration::from_secs(60);
 
 impl Running {
-    /// ip_vs has no such limit, so that nobody expects one.
+    /// Warns when the table is full or nearly full. ip_vs has no such limit, so administrators do not expect one.
     pub(super) fn mind_room(&mut self) {
         let view = self.plane().map(|plane| crate::lock(&plane).path()).unwrap_or_default();
         let last = if view.dropped_full > self.dropped.0 { Some(Instant::now()) } else { self.dropped.1 };
@@ -37,7 +37,7 @@ impl Running {
             return Ok(self.director.table_with(&key));
         }
         if self.path.is_none() && self.settings.path.way == crate::api::Way::Kernel {
-            // It may have the services of another program.
+            // ip_vs may have the services of another program.
             let path = DataPath::open(&self.settings.path)?;
             let figures = crate::lock(&path.plane).figures();
             path.close(&[], true)?;
@@ -92,8 +92,8 @@ impl Running {
         status
     }
 
-    /// A firewall that turns away only unwanted clients looks the same as one that blocks everybody. So a blocked service is a
-    /// problem only if it has never scheduled a connection, as after an upgrade or a boot with the wrong rules.
+    /// A firewall that rejects only unwanted clients looks the same as one that blocks all clients. A blocked service is
+    /// therefore a problem only if it has never scheduled a connection, as after an upgrade or a boot with the wrong rules.
     fn report_blocked(&mut self, status: &mut Status) {
         let Some(path) = &mut self.path else { return };
         let keys = |is_unused| {
@@ -124,7 +124,7 @@ impl Running {
     }
 }
 
-/// Of a service whose checks fail, or whose file is not followed.
+/// Describes the problem of a service whose checks fail, or that does not match its file.
 fn trouble(report: &ServiceReport) -> Option<String> {
     let key = report.service.key;
     if let Some(remark) = report.remark.as_ref().filter(|_| report.place.is_some()) {

@@ -1,4 +1,4 @@
-//! A data path's coming and going, with the connections that pass from one to the next.
+//! Opens, closes and switches the data path, and carries connections over from one path to the next.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::sharing::Sharing;
 use crate::stored::{CONNECTIONS, Connections, MODE, Settings};
 
 const CONNECTIONS_MIN: u32 = 16;
-/// As many as fit into a file of `state`.
+/// The maximum number of connections that fit into a `state` file.
 const LEFT_MAX: usize = 300_000;
 
 fn has_interface(name: &str) -> Result<(), String> {
@@ -28,7 +28,7 @@ fn has_interface(name: &str) -> Result<(), String> {
     Err(format!("there is no interface {}", base::text::shown(name)))
 }
 
-/// A sync daemon starts with the first service; what can be known before is refused at once.
+/// A sync daemon starts only with the first service, so errors that can be detected earlier are rejected here.
 pub fn check_daemon(change: &Change) -> Result<(), Refusal> {
     match change {
         Change::StartDaemon(_, settings) => match &settings.reach {
@@ -50,7 +50,7 @@ impl Running {
         } else {
             DataPath::first(&self.settings.path)
         }?;
-        // A table that has outlasted the daemon knows better than what that has left.
+        // A table that survived the daemon is more current than the connections that the daemon saved.
         let is_lost = was_open && path.kernel.is_none() && path.status().view.entries == 0;
         self.fetches = is_lost.then(Instant::now);
         let begun = self.begin(path, &if is_lost { self.connections_left() } else { Vec::new() });
@@ -58,7 +58,7 @@ impl Running {
         begun
     }
 
-    /// Its program meets no packet before it has the connections: their clients would be scheduled anew.
+    /// Loads the connections before attaching the program, because their clients would otherwise be rescheduled.
     fn begin(&mut self, path: DataPath, connections: &[Connection]) -> Result<(), String> {
         self.director.look(Vec::new(), now());
         self.path = Some(path);
@@ -82,7 +82,7 @@ impl Running {
         self.path.take().map_or(Ok(()), |path| path.close(&owned, trap_stays))
     }
 
-    /// Where the new one does not work, the old one is back.
+    /// Switches the data path. If the new path does not work, the old path is restored.
     pub fn set_path(&mut self, path: PathSettings) -> Result<(), String> {
         if !(CONNECTIONS_MIN..=CONNECTIONS_MAX).contains(&path.connections) {
             return Err(format!("room for {CONNECTIONS_MIN} to {CONNECTIONS_MAX} connections is right"));
@@ -93,7 +93,7 @@ impl Running {
         }
         let (old, new) = (self.settings.path.clone(), Settings { path, ..self.settings.clone() });
         let Some(open) = &self.path else {
-            // An admin is told now that it will not work, and not with the first service.
+            // Test the path now, so that the administrator does not learn of a failure only when the first service is added.
             if !matches!(new.path.way, Way::Auto | Way::Packet) {
                 DataPath::open(&new.path)?.close(&[], true)?;
             }
@@ -106,11 +106,11 @@ impl Running {
                 new.path.connections
             ));
         }
-        // The old one goes on while that is tried.
+        // The old path keeps forwarding during this test.
         if new.path.way == Way::Kernel {
             DataPath::open(&new.path)?.close(&[], true)?;
         }
-        // The rules are all that keeps the kernel from resetting connections meanwhile, and the file all that outlasts a crash.
+        // During the switch, only the rules keep the kernel from resetting connections, and only the file survives a crash.
         self.path.iter_mut().for_each(DataPath::tend_trap);
         if let Err(why) = self.leave_connections() {
             tracing::warn!("lvs: a crash during this change would lose all connections: {why}");
@@ -127,10 +127,11 @@ impl Running {
         done.inspect(|()| tracing::info!("lvs: the data path is {} now", self.settings.path.way.word()))
     }
 
-    /// `connections` are those of the path that is left, unless there are some already.
+    /// If `connections` is empty, it is filled from the old path.
     fn switch(&mut self, to: &PathSettings, connections: &mut Vec<Connection>) -> Result<(), String> {
         let ipvs = self.path.take_if(|path| path.kernel.is_some() && to.way != Way::Kernel);
-        // Its connections are read when no packet changes them any more; ip_vs has to go on until the trap stands before it.
+        // The old path's connections are read once no packet can change them. ip_vs must keep running until the trap is in front
+        // of it.
         let old = ipvs.as_ref().or(self.path.as_ref()).map(|path| Arc::clone(&path.plane));
         self.close(to.way != Way::Kernel)?;
         if let Some(old) = old.filter(|_| connections.is_empty()) {
@@ -146,7 +147,8 @@ impl Running {
         ipvs.close(&self.director.owned().copied().collect::<Vec<_>>(), false)
     }
 
-    /// Also those of maps: these go with their last interface, and the next release may have another layout.
+    /// Saves the connections for the next daemon. This includes those in BPF maps, because the maps disappear with their last
+    /// interface, and the next release may use a different layout.
     pub(super) fn leave_connections(&self) -> Result<(), String> {
         let Some(path) = self.path.as_ref().filter(|path| path.kernel.is_none()) else { return Ok(()) };
         let mut connections = path::connections(&path.plane)?;
