@@ -43,7 +43,8 @@ impl DataPath {
         })
     }
 
-    /// The trap comes with [`Self::catch`]: until then that of an earlier daemon keeps packets from the kernel.
+    /// Opens the plane. The trap starts with [`Self::catch`]: until then, an earlier daemon's trap keeps packets away from the
+    /// kernel.
     pub fn open(settings: &PathSettings) -> Result<DataPath, String> {
         let scheduling = settings.scheduling;
         let of = |plane: Shared, way| DataPath {

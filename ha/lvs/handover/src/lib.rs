@@ -1,4 +1,4 @@
-//! The thread and sockets by which connections go to other directors.
+//! The thread and sockets that sync connections with other directors.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -22,12 +22,12 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec};
 
 use crate::socket::Socket;
 
-/// Datagrams that are read before the machine works.
+/// Maximum number of datagrams read before the state machine runs.
 const READS_MAX: usize = 256;
-/// How often it looks whether the interface is still the same.
+/// The interval between checks that the interface has not been recreated.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// What a [`Handover`] and its thread both have. Nobody waits for the plane with one of these locks.
+/// State shared between a [`Handover`] and its thread. None of these locks is held while waiting for the plane's lock.
 struct Between {
     view: Mutex<View>,
     timeouts: Mutex<Timeouts>,
@@ -35,18 +35,18 @@ struct Between {
     wake: OwnedFd,
 }
 
-/// Keeps a plane and those of other directors alike. Its drop tells them what is left, for a second at most, and needs the plane
-/// for that.
+/// Keeps a plane in sync with the planes of other directors. When dropped, it sends them the remaining changes for up to one
+/// second, which requires the plane's lock.
 pub struct Handover {
     between: Arc<Between>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Handover {
-    /// Begins, in the network namespace of the calling thread.
+    /// Starts syncing, in the network namespace of the calling thread.
     ///
     /// # Errors
-    /// The settings make no sense, the interface is not there, or the port is taken.
+    /// Fails if the settings are invalid, the interface does not exist, or the port is in use.
     #[allow(clippy::needless_pass_by_value, reason = "no copy of the key is left with the caller")]
     pub fn start(settings: &Settings, key: Option<Vec<u8>>, plane: Shared) -> io::Result<Handover> {
         let socket = Socket::open(&settings.reach)?;
@@ -69,12 +69,12 @@ impl Handover {
         Ok(Handover { between, thread: Some(thread) })
     }
 
-    /// How far it is.
+    /// The current sync status.
     pub fn view(&self) -> View {
         lock(&self.between.view).clone()
     }
 
-    /// Those of the plane: when a director dies, its connections get them anew.
+    /// Sets the plane's timeouts. When a director dies, its connections' timeouts restart from these values.
     pub fn set_timeouts(&self, timeouts: Timeouts) {
         *lock(&self.between.timeouts) = timeouts;
     }
@@ -97,9 +97,9 @@ struct Runner {
     reach: Reach,
     plane: Shared,
     between: Arc<Between>,
-    /// Why a datagram did not leave, since the last look.
+    /// The first send error since the last interface check.
     failed: Option<String>,
-    /// What the last look found.
+    /// The problem that the last interface check found.
     problem: Option<String>,
 }
 
@@ -123,7 +123,8 @@ impl Runner {
                 self.machine.leave(now());
             }
             self.machine.set_timeouts(*lock(&self.between.timeouts));
-            // The time from before the wait for the plane: peers were not silent just because nobody listened.
+            // Take the time before waiting for the plane's lock, so that peers are not considered silent while this thread was
+            // not listening.
             let listened = now();
             self.machine.work(&mut *lock(&self.plane), listened);
             while let Some((to, bytes)) = self.machine.transmit(listened) {
@@ -152,7 +153,8 @@ impl Runner {
         }
     }
 
-    /// An interface that is made anew, as a bond or VLAN is when the network restarts, has left the group.
+    /// Reopens the socket if the interface was recreated, as happens to a bond or VLAN when the network restarts. The new
+    /// interface is not in the multicast group.
     fn look(&mut self) {
         let renewed = socket::link_of(&self.reach).and_then(|link| {
             if link != self.socket.link {

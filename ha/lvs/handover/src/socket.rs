@@ -1,4 +1,4 @@
-//! The socket of a director: in a group on one interface, or at an address of its own.
+//! A director's sync socket: either in a multicast group on one interface, or bound to its own unicast address.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6, UdpSocket};
@@ -7,12 +7,12 @@ use interfaces::Kernel;
 use lvs_model::sync::Reach;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
-/// Room for what several directors may have under way.
+/// Enough for the data that several directors may have in flight.
 const BUFFER_BYTES: usize = 4 << 20;
 
 pub(crate) struct Socket {
     pub udp: UdpSocket,
-    /// The interface's number; 0 for peers.
+    /// The interface index, or 0 for unicast peers.
     pub link: u32,
 }
 
@@ -20,7 +20,7 @@ fn invalid(text: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, text)
 }
 
-/// The number that the interface has now; 0 for peers.
+/// Returns the interface's current index, or 0 for unicast peers.
 pub(crate) fn link_of(reach: &Reach) -> io::Result<u32> {
     let Reach::Group { interface, .. } = reach else { return Ok(0) };
     let link = Kernel::open()?.links()?.into_iter().find(|link| link.name == *interface);
@@ -71,13 +71,13 @@ fn bind(reach: &Reach, address: SocketAddr, link: u32) -> io::Result<UdpSocket> 
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let fd = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)?;
-    // Without the right to pass the system's limit, that has to do: what is dropped is sent again.
+    // Without the privilege to exceed the system's limit, that limit has to suffice. Dropped datagrams are retransmitted.
     sockopt::set_socket_recv_buffer_size_force(&fd, BUFFER_BYTES)
         .or_else(|_| sockopt::set_socket_recv_buffer_size(&fd, BUFFER_BYTES))?;
     sockopt::set_socket_send_buffer_size_force(&fd, BUFFER_BYTES)
         .or_else(|_| sockopt::set_socket_send_buffer_size(&fd, BUFFER_BYTES))?;
     match (reach, address.ip()) {
-        // The own address may come after the daemon.
+        // The local address may be configured after the daemon starts.
         (Reach::Peers { .. }, IpAddr::V4(_)) => sockopt::set_ip_freebind(&fd, true)?,
         (Reach::Peers { .. }, IpAddr::V6(_)) => sockopt::set_ipv6_freebind(&fd, true)?,
         (Reach::Group { ttl, .. }, ip) => {

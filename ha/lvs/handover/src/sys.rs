@@ -1,14 +1,15 @@
-//! The call for which there is no safe way.
+//! The system call that has no safe API.
 
 #![allow(unsafe_code)]
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-/// It sends by that interface, and hears no other one: else it gets a group's datagrams from wherever anybody has joined it.
+/// Restricts the socket to one interface, for sending and receiving. Otherwise it would receive a group's datagrams from every
+/// interface on which any socket has joined the group.
 pub fn bind_to_link(socket: &OwnedFd, link: u32) -> io::Result<()> {
     let (value, bytes) = ((&raw const link).cast(), size_of_val(&link) as libc::socklen_t);
-    // SAFETY: the value is there, with this length, until the call returns.
+    // SAFETY: the value is valid for this length until the call returns.
     let result = unsafe {
         libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX, value, bytes)
     };

@@ -1,4 +1,5 @@
-//! The kernel's list of connections. It names neither their service nor their way: these are found in the table.
+//! Reads the kernel's connection list. The list has neither the service nor the forwarding method, so these are looked up in the
+//! table.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -7,9 +8,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use lvs_model::{Connection, Family, Forward, Protocol, Server, ServiceFigures, ServiceKey, State, Tuple};
 
-/// As ip_vs_conn, and says which came from another director.
+/// Like ip_vs_conn, but also shows which connections came from another director.
 const LIST: &str = "/proc/thread-self/net/ip_vs_conn_sync";
-/// Lines of a piece.
+/// Maximum number of lines per chunk.
 const PIECE_MAX: usize = 2048;
 
 /// The servers of each service.
@@ -17,7 +18,7 @@ const PIECE_MAX: usize = 2048;
 pub struct Owners(BTreeMap<ServiceKey, Vec<Server>>);
 
 impl Owners {
-    /// Those of `table`.
+    /// Collects the servers in `table`.
     pub fn of(table: &[ServiceFigures]) -> Owners {
         Owners(table.iter().map(|s| (s.service.key, s.servers.iter().map(|s| s.server).collect())).collect())
     }
@@ -39,7 +40,7 @@ impl Owners {
         all.find(|key| self.server(key, destination).is_some()).unwrap_or(own)
     }
 
-    /// What a line of the list stands for; none for its title, and for SCTP.
+    /// Parses a line of the list. Returns `None` for the header line and for SCTP.
     pub fn connection(&self, line: &str) -> Option<Connection> {
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
         let [protocol, from, from_port, to, to_port, at, at_port, state, origin, seconds] = words[..] else {
@@ -62,7 +63,7 @@ impl Owners {
         };
         let state =
             if state == "ASSURED" { State::None } else { State::ALL.iter().find(|s| s.1 == state)?.0 };
-        // Of a server that is removed, NAT keeps the port as it is listed.
+        // Assume NAT for a removed server, because that keeps the port as listed.
         let (server, forward) = self
             .server(&service, destination)
             .map_or((destination, Forward::Nat), |s| (s.address, s.forward));
@@ -101,7 +102,7 @@ impl Walk {
         Ok(Walk { lines: BufReader::new(File::open(LIST)?).lines(), owners: Owners::of(table) })
     }
 
-    /// Adds a piece to `found`; whether there may be more.
+    /// Appends one chunk to `found`. Returns whether there may be more.
     pub(crate) fn piece(&mut self, found: &mut Vec<Connection>) -> io::Result<bool> {
         for _ in 0..PIECE_MAX {
             let Some(line) = self.lines.next() else { return Ok(false) };
@@ -110,7 +111,7 @@ impl Walk {
         Ok(true)
     }
 
-    /// The first that is `wanted`.
+    /// Returns the first connection that matches `wanted`.
     pub(crate) fn find(mut self, wanted: impl Fn(&Connection) -> bool) -> io::Result<Option<Connection>> {
         for line in self.lines.by_ref() {
             if let Some(found) = self.owners.connection(&line?).filter(&wanted) {

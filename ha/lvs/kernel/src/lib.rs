@@ -1,4 +1,4 @@
-//! The table in the ip_vs of a kernel that has it.
+//! The connection table, implemented by the kernel's ip_vs if the kernel has it.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

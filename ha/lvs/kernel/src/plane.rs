@@ -1,4 +1,5 @@
-//! The plane. ip_vs has its own rules where those of [`lvs_model::Plane`] differ, but a template ends when its server has weight 0.
+//! The ip_vs plane. ip_vs follows its own rules if they differ from those of [`lvs_model::Plane`], except that a template ends
+//! when its server has weight 0.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -19,24 +20,24 @@ use service::program::Program;
 use crate::connections::Walk;
 use crate::wire::{self, command};
 
-/// Walks that have begun and not ended; the oldest gives way.
+/// Maximum number of unfinished walks. The oldest is evicted.
 const WALKS_MAX: usize = 16;
-/// How often it is looked whether the kernel has ended connections, and how long apart.
+/// How many times, and at what interval, to poll whether the kernel has ended connections.
 const LOOKS_MAX: u32 = 20;
 const PAUSE: Duration = Duration::from_millis(20);
 const QUIESCENT: &str = "/proc/sys/net/ipv4/vs/expire_quiescent_template";
 const NO_SERVER: &str = "/proc/sys/net/ipv4/vs/expire_nodest_conn";
 
-/// The ip_vs of the calling thread's network.
+/// The ip_vs instance in the calling thread's network namespace.
 #[derive(Debug)]
 pub struct Ipvs {
     family: Family,
     walks: BTreeMap<u64, Walk>,
     last_walk: u64,
     daemons: BTreeMap<Role, sync::Settings>,
-    /// Services that a table cannot have.
+    /// Number of ip_vs services that the model cannot represent.
     foreign: usize,
-    /// What [`QUIESCENT`] was.
+    /// The original value of [`QUIESCENT`].
     quiescent: String,
 }
 
@@ -76,7 +77,7 @@ fn no_handover() -> Fault {
 }
 
 impl Ipvs {
-    /// Finds it, and loads the module if need be. What it has is the table.
+    /// Connects to ip_vs, loading the module if necessary. Its existing contents become the table.
     pub fn open() -> io::Result<Ipvs> {
         let family = match Family::open("IPVS", 1) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => load().and_then(|()| Family::open("IPVS", 1))?,
@@ -93,7 +94,7 @@ impl Ipvs {
         })
     }
 
-    /// Has the kernel run these sync daemons, and no others of ours.
+    /// Makes the kernel run these sync daemons, and stops any others that this plane started.
     pub fn set_daemons(&mut self, wanted: &[(Role, sync::Settings)]) -> Result<(), Fault> {
         for role in [Role::Master, Role::Backup] {
             let settings = wanted.iter().find(|(own, _)| *own == role).map(|(_, settings)| settings);
@@ -116,7 +117,7 @@ impl Ipvs {
         self.family.ask(command, attributes).map(drop)
     }
 
-    /// Adds something, or changes it where it is there.
+    /// Adds an object, or changes it if it already exists.
     fn put(&self, new: u8, set: u8, attributes: &Attributes) -> io::Result<()> {
         match self.tell(new, attributes) {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => self.tell(set, attributes),
@@ -138,7 +139,7 @@ impl Ipvs {
         self.begin()?.find(wanted).map_err(failed("its connections"))
     }
 
-    /// Removes a server, and waits until none of its connections is left that `ends`.
+    /// Removes a server, and waits until no connection that matches `ends` is left.
     fn flush(
         &mut self,
         service: &ServiceKey,
@@ -184,7 +185,7 @@ impl Plane for Ipvs {
         self.tell(command::SET_CONFIG, &wire::timeouts(timeouts)).map_err(failed("timeouts"))
     }
 
-    /// ip_vs forgets only all connections of servers that are removed, so this one is removed for a moment.
+    /// ip_vs can only drop all connections of removed servers, so the server is removed briefly.
     fn end(&mut self, service: &ServiceKey, server: SocketAddr, which: Ending) -> Result<(), Fault> {
         let protocol = if let ServiceKey::Port { protocol, .. } = service { Some(*protocol) } else { None };
         let ends = |c: &Connection| {
@@ -300,7 +301,7 @@ impl Plane for Ipvs {
         None
     }
 
-    /// Services stay: another program may own them.
+    /// Services are left in place, because another program may own them.
     fn close(&mut self) -> Result<(), Fault> {
         self.set_daemons(&[])?;
         switch(QUIESCENT, &self.quiescent).map(drop).map_err(failed("cannot leave it"))

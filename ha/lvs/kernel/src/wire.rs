@@ -73,7 +73,7 @@ mod daemon {
     pub(super) const MCAST_TTL: u16 = 8;
 }
 
-/// Flags of a service: persistent, one packet, and the three of its scheduler.
+/// Service flags: persistent, one-packet, and the three scheduler flags.
 const FLAGS: [u32; 5] = [0x1, 0x4, 0x8, 0x10, 0x20];
 const MASQ: u32 = 0;
 const TUNNEL: u32 = 2;
@@ -81,7 +81,7 @@ const DROUTE: u32 = 3;
 const IPIP: u8 = 0;
 const GUE: u8 = 1;
 const GRE: u8 = 2;
-/// Each at its number.
+/// Indexed by the kernel's number.
 const CHECKSUMS: [TunnelChecksum; 3] = [TunnelChecksum::None, TunnelChecksum::Outer, TunnelChecksum::Remote];
 
 fn af(family: Family) -> u16 {
@@ -92,7 +92,7 @@ fn family(number: u16) -> Option<Family> {
     [Family::Inet, Family::Inet6].into_iter().find(|family| af(*family) == number)
 }
 
-/// union nf_inet_addr
+/// Encodes a `union nf_inet_addr`.
 fn padded(ip: IpAddr) -> [u8; 16] {
     match ip {
         IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
@@ -118,7 +118,7 @@ fn key_fields(key: &ServiceKey) -> Attributes {
     }
 }
 
-/// Names a service.
+/// Encodes the attributes that identify a service.
 pub(crate) fn key(key: &ServiceKey) -> Attributes {
     Attributes::new().nested(SERVICE, &key_fields(key))
 }
@@ -127,7 +127,7 @@ fn no_full_nat() -> Fault {
     Fault("the kernel's ip_vs has no full NAT; `plinth lvs path --auto` has".into())
 }
 
-/// All of a service.
+/// Encodes all attributes of a service.
 pub(crate) fn service(service: &Service) -> Result<Attributes, Fault> {
     if !service.local_addresses.is_empty() {
         return Err(no_full_nat());
@@ -154,12 +154,12 @@ fn address_fields(address: SocketAddr) -> Attributes {
         .u16(dest::PORT, address.port().to_be())
 }
 
-/// Names a server.
+/// Encodes the attributes that identify a server.
 pub(crate) fn server_key(service: &ServiceKey, address: SocketAddr) -> Attributes {
     key(service).nested(DEST, &address_fields(address))
 }
 
-/// All of a server.
+/// Encodes all attributes of a server.
 pub(crate) fn server(service: &ServiceKey, server: &Server) -> Result<Attributes, Fault> {
     let (method, kind, port, flags) = match server.forward {
         Forward::FullNat => return Err(no_full_nat()),
@@ -187,7 +187,7 @@ pub(crate) fn timeouts(timeouts: Timeouts) -> Attributes {
         .u32(TIMEOUT_UDP, timeouts.udp)
 }
 
-/// A sync daemon; without settings, its name.
+/// Encodes a sync daemon. Without settings, encodes only its role.
 pub(crate) fn daemon(role: Role, settings: Option<&sync::Settings>) -> Result<Attributes, Fault> {
     let mut fields = Attributes::new().u32(daemon::STATE, if role == Role::Master { 1 } else { 2 });
     if let Some(settings) = settings {
@@ -219,7 +219,8 @@ fn counters(fields: Fields<'_>) -> Option<Counters> {
     })
 }
 
-/// A service of a dump, without servers; none for one with a protocol, scheduler or persistence engine that a table cannot have.
+/// Decodes a service from a dump, without its servers. Returns `None` if the model cannot represent its protocol, scheduler or
+/// persistence engine.
 pub(crate) fn read_service(answer: Fields<'_>) -> Option<ServiceFigures> {
     let fields = answer.nested(SERVICE).filter(|fields| fields.get(svc::PE_NAME).is_none())?;
     let family = family(fields.u16(svc::AF)?)?;
@@ -248,7 +249,7 @@ pub(crate) fn read_service(answer: Fields<'_>) -> Option<ServiceFigures> {
     Some(ServiceFigures { service, counters: counters(fields.nested(svc::STATS64)?)?, servers: Vec::new() })
 }
 
-/// A server of a dump.
+/// Decodes a server from a dump.
 pub(crate) fn read_server(answer: Fields<'_>) -> Option<ServerFigures> {
     let fields = answer.nested(DEST)?;
     let ip = ip(family(fields.u16(dest::ADDR_FAMILY)?)?, fields.get(dest::ADDR)?)?;
@@ -275,7 +276,7 @@ pub(crate) fn read_server(answer: Fields<'_>) -> Option<ServerFigures> {
         active,
         inactive,
         templates: fields.u32(dest::PERSIST_CONNS)?,
-        // The kernel keeps its flag to itself: between the thresholds it may be set, too.
+        // The kernel does not expose its overload flag, which may also be set between the two thresholds.
         is_overloaded: server.upper > 0 && active.saturating_add(inactive) >= server.upper,
         counters: counters(fields.nested(dest::STATS64)?)?,
     })

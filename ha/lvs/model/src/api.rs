@@ -1,4 +1,4 @@
-//! What commands ask the node daemon about its director.
+//! The requests that commands send to the node daemon about its director.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,24 +8,26 @@ use crate::{Counters, Server, Service, ServiceKey, Timeouts, sync};
 
 /// The operations.
 pub mod op {
-    /// A list of [`super::Change`] gives a list of `Option<`[`super::Refusal`]`>`, one for each: a refusal stops none of the others.
+    /// Takes a list of [`super::Change`] and returns an `Option<`[`super::Refusal`]`>` for each. A refusal does not stop the
+    /// other changes.
     pub const CHANGE: &str = "lvs.change";
-    /// Gives a [`super::TableView`], limited to one service if the request has a [`crate::ServiceKey`]; lists of its services may come before, as its progress.
+    /// Returns a [`super::TableView`], limited to one service if the request has a [`crate::ServiceKey`]. Lists of its services
+    /// may arrive first, as progress messages.
     pub const TABLE: &str = "lvs.table";
-    /// Tells lists of [`crate::Connection`] as its progress.
+    /// Streams lists of [`crate::Connection`] as progress messages.
     pub const CONNECTIONS: &str = "lvs.connections";
 }
 
-/// Changes in one question.
+/// Maximum number of changes in one request.
 pub const CHANGES_MAX: usize = 8192;
 
-/// What an admin does to the table.
+/// A change that an administrator makes to the table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Change {
     /// `-A`
     AddService(Service),
-    /// `-E`; its local addresses stay.
+    /// `-E`. The service keeps its local addresses.
     EditService(Service),
     /// `-D`
     DeleteService(ServiceKey),
@@ -43,7 +45,7 @@ pub enum Change {
     DeleteLocalAddress(ServiceKey, IpAddr),
     /// `-Z`
     Zero(Option<ServiceKey>),
-    /// `--set`; 0: as it is.
+    /// `--set`. A value of 0 leaves that timeout unchanged.
     SetTimeouts(Timeouts),
     /// `--start-daemon`
     StartDaemon(Role, sync::Settings),
@@ -52,7 +54,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// The one service that it concerns; none if it concerns the whole table.
+    /// The service that the change affects, or `None` if it affects the whole table.
     pub fn service(&self) -> Option<ServiceKey> {
         match self {
             Change::AddService(service) | Change::EditService(service) => Some(service.key),
@@ -68,7 +70,7 @@ impl Change {
     }
 }
 
-/// What ipvsadm calls a sync daemon. Either of them both tells and hears.
+/// The role of a sync daemon in ipvsadm. Here, both roles send and receive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
@@ -78,11 +80,11 @@ pub enum Role {
     Backup,
 }
 
-/// Why a change was not made.
+/// Why a change was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Refusal {
-    /// It is there already: a service, a server, a local address, a daemon.
+    /// The service, server, local address or daemon already exists.
     #[error("it is there already")]
     Exists,
     /// There is no such service.
@@ -94,10 +96,10 @@ pub enum Refusal {
     /// The lower threshold is above the upper one.
     #[error("the lower threshold is above the upper one")]
     Thresholds,
-    /// It makes no sense, or passes a limit.
+    /// The change is invalid or exceeds a limit.
     #[error("{0}")]
     Invalid(String),
-    /// The machine did not do it.
+    /// The system failed to apply the change.
     #[error("{0}")]
     Failed(String),
 }
@@ -105,40 +107,40 @@ pub enum Refusal {
 /// The table, as ipvsadm lists it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableView {
-    /// Its services.
+    /// The services.
     pub services: Vec<ServiceView>,
-    /// Its timeouts.
+    /// The connection timeouts.
     pub timeouts: Timeouts,
-    /// Its sync daemons.
+    /// The sync daemons.
     pub daemons: Vec<(Role, sync::Settings)>,
 }
 
-/// A service of it.
+/// A service in a table listing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceView {
-    /// Itself.
+    /// The service's settings.
     pub service: Service,
-    /// What went through.
+    /// The traffic counters.
     pub counters: Counters,
-    /// The same a second.
+    /// The traffic per second.
     pub rates: Counters,
-    /// Its servers, in the order in which schedulers look at them.
+    /// The servers, in the order in which schedulers examine them.
     pub servers: Vec<ServerView>,
 }
 
-/// A server of it.
+/// A server in a table listing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerView {
-    /// Itself, with the weight that it has now.
+    /// The server's settings, with its current weight.
     pub server: Server,
-    /// Its active connections.
+    /// Number of active connections.
     pub active: u32,
-    /// The others.
+    /// Number of inactive connections.
     pub inactive: u32,
-    /// Templates that lead to it.
+    /// Number of templates that refer to the server.
     pub templates: u32,
-    /// What went through.
+    /// The traffic counters.
     pub counters: Counters,
-    /// The same a second.
+    /// The traffic per second.
     pub rates: Counters,
 }

@@ -1,4 +1,4 @@
-//! Health checks. Equal ones are made once.
+//! Health checks. Identical checks are run only once.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -7,98 +7,98 @@ use serde::{Deserialize, Serialize};
 
 use crate::wanted::Script;
 
-/// A check with its rhythm.
+/// A health check and its schedule.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Check {
-    /// Who is asked.
+    /// The address to check.
     pub address: SocketAddr,
-    /// From where.
+    /// The source address.
     pub source: Option<IpAddr>,
-    /// On which way.
+    /// The socket options.
     pub via: Via,
-    /// What.
+    /// The probe to run.
     pub probe: Probe,
-    /// From one time to the next.
+    /// The interval between runs.
     pub interval_ms: u32,
-    /// The same after a failure that is not yet enough.
+    /// The interval after a failure that does not yet mark the check as down.
     pub retry_ms: u32,
-    /// For the answer.
+    /// How long to wait for the reply.
     pub timeout_ms: u32,
-    /// Failures in a row before it is down.
+    /// Number of consecutive failures that mark the check as down.
     pub fall: u32,
-    /// Successes in a row before it is up again.
+    /// Number of consecutive successes that mark the check as up again.
     pub rise: u32,
 }
 
 /// Options of a check's socket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Via {
-    /// Its interface.
+    /// The interface to bind to.
     pub interface: Option<String>,
-    /// Its own port; 0: any.
+    /// The source port, or 0 for any.
     pub port: u16,
-    /// The firewall's mark of its packets; 0: none.
+    /// The firewall mark for the check's packets, or 0 for none.
     pub mark: u32,
 }
 
-/// What a check asks.
+/// What a check tests.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Probe {
-    /// Whether a connection is taken.
+    /// Whether the server accepts a TCP connection.
     Tcp,
-    /// Whether one of so many echo requests is answered; they share the timeout.
+    /// Whether any of this many echo requests is answered. They share the timeout.
     Ping(u32),
     /// Whether a datagram is answered, or at least not refused.
     Udp(Udp),
-    /// A question to a name server.
+    /// A DNS query.
     Dns(Dns),
-    /// A page.
+    /// An HTTP request.
     Http(Box<Http>),
-    /// A conversation over TCP, with or without TLS around it.
+    /// A protocol exchange over TCP, optionally within TLS.
     Dialogue(Dialogue, Option<Tls>),
     /// Whether OPTIONS is answered with 200.
     Sip {
-        /// Whose: `user@host`.
+        /// The SIP address, as `user@host`.
         user: String,
-        /// Not over UDP.
+        /// Use TCP instead of UDP.
         over_tcp: bool,
     },
     /// Whether an Access-Request is accepted.
     Radius {
-        /// Of whom.
+        /// The user to authenticate.
         login: Login,
-        /// What client and server share.
+        /// The secret shared by client and server.
         secret: Secret,
     },
-    /// Whether a program ends with 0.
+    /// Whether a program exits with 0.
     Script {
         /// The program.
         script: Script,
-        /// 2 to 255 are successes, too, and ask for the weights 0 to 253.
+        /// Exit codes 2 to 255 are also successes, and request the weights 0 to 253.
         sets_weight: bool,
     },
-    /// The number in a file; 0 where there is none.
+    /// Reads a number from a file. A missing file counts as 0.
     File {
         /// The file.
         path: String,
-        /// The number times this is added to `weight`. With 0, any number but 0 is a failure.
+        /// The number times this factor is added to `weight`. If the factor is 0, any nonzero number is a failure.
         factor: i32,
-        /// The other way round.
+        /// Inverts the number's effect.
         reverse: bool,
-        /// The server's own.
+        /// The server's configured weight.
         weight: u32,
     },
-    /// Whether none of these files is there.
+    /// Passes if none of these files exists.
     Maintenance(Vec<String>),
-    /// A probe at first and after a failure, and else only after so many times of [`Probe::Tcp`].
+    /// Runs the probe first and after a failure. Otherwise it runs only after the given number of [`Probe::Tcp`] runs.
     Seldom(Box<Probe>, u32),
 }
 
 /// A password. It is neither printed nor serialized.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Secret {
-    /// Itself.
+    /// The password's text.
     #[serde(skip)]
     pub text: String,
 }
@@ -112,84 +112,84 @@ impl fmt::Debug for Secret {
 /// An account on a server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Login {
-    /// Empty: nobody logs in.
+    /// The user name. If empty, there is no login.
     pub user: String,
-    /// That user's.
+    /// The user's password.
     pub password: Secret,
 }
 
-/// How TLS is spoken.
+/// TLS settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Tls {
-    /// The name that the server is told (SNI).
+    /// The server name to send (SNI).
     pub name: Option<String>,
-    /// A PEM file with who must have signed the server's certificate; none: any certificate will do.
+    /// A PEM file with the CA that must have signed the server's certificate. If `None`, any certificate is accepted.
     pub authority: Option<String>,
     /// The PEM files of the director's own certificate and key.
     pub identity: Option<(String, String)>,
 }
 
-/// See [`Probe::Udp`].
+/// The settings of a [`Probe::Udp`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Udp {
-    /// What is sent.
+    /// The datagram to send.
     pub payload: Vec<u8>,
-    /// The first bytes of the reply, each with the bits of it that count; none: silence is a success.
+    /// The expected first bytes of the reply, each with a mask of the bits to compare. If `None`, no reply is also a success.
     pub reply: Option<Vec<(u8, u8)>>,
-    /// The least and the most bytes of that reply.
+    /// The minimum and maximum length of that reply.
     pub reply_bytes: (u16, u16),
 }
 
-/// See [`Probe::Dns`].
+/// The settings of a [`Probe::Dns`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dns {
-    /// What is asked for.
+    /// The name to query.
     pub name: String,
     /// QTYPE (RFC 1035 3.2.2).
     pub kind: u16,
-    /// A regular expression for one of the addresses or names in the answer; none: any answer without an error will do.
+    /// A regular expression that one address or name in the answer must match. If `None`, any answer without an error passes.
     pub expect: Option<String>,
-    /// Not over UDP.
+    /// Use TCP instead of UDP.
     pub over_tcp: bool,
 }
 
-/// See [`Probe::Http`].
+/// The settings of a [`Probe::Http`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Http {
-    /// A path; for a proxy, a URL.
+    /// A path, or a URL for a proxy.
     pub path: String,
-    /// The header `Host`; none: the server's address.
+    /// The `Host` header. Defaults to the server's address.
     pub host: Option<String>,
-    /// HEAD in place of GET.
+    /// Use HEAD instead of GET.
     pub is_head: bool,
-    /// HTTP/1.1 in place of 1.0.
+    /// Use HTTP/1.1 instead of 1.0.
     pub is_1_1: bool,
-    /// Redirections are followed, on the same server.
+    /// Follow redirects on the same server.
     pub follows: bool,
-    /// Ranges of good codes; none: 200 to 299.
+    /// The ranges of acceptable status codes. If empty, 200 to 299.
     pub statuses: Vec<(u16, u16)>,
-    /// The MD5 of the body.
+    /// The expected MD5 digest of the body.
     pub digest: Option<[u8; 16]>,
-    /// What the body has in it.
+    /// The text to search for in the body.
     pub text: Option<Text>,
-    /// HTTPS.
+    /// The TLS settings, for HTTPS.
     pub tls: Option<Tls>,
 }
 
-/// What a body is searched for.
+/// A search in a response body.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Text {
     /// A regular expression.
     pub pattern: String,
-    /// To find it is the failure.
+    /// If set, a match is a failure.
     pub is_unwanted: bool,
-    /// The first byte at which it may begin.
+    /// The first offset at which a match may start.
     pub from: u32,
-    /// The last one.
+    /// The last offset at which a match may start.
     pub to: Option<u32>,
 }
 
-/// See [`Probe::Dialogue`]. Each `expect` is a regular expression.
+/// The protocol of a [`Probe::Dialogue`]. Each `expect` is a regular expression.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Dialogue {
@@ -201,57 +201,57 @@ pub enum Dialogue {
     Imap(Login),
     /// Greeting.
     Nntp,
-    /// Login, and a file.
+    /// Login and a file download.
     Ftp {
-        /// Of whom.
+        /// The account to log in with.
         login: Login,
-        /// The file; none: the login is enough.
+        /// The file to download. If `None`, the login is enough.
         path: Option<String>,
-        /// What it has in it.
+        /// The pattern that the file must contain.
         expect: String,
     },
-    /// Bind, and one entry.
+    /// Bind and a search for one entry.
     Ldap {
-        /// Of whom.
+        /// The account to bind with.
         login: Login,
-        /// The entry.
+        /// The entry to search for.
         base: String,
-        /// What its name has in it.
+        /// The pattern that the entry's name must contain.
         expect: String,
     },
-    /// Login, and a query.
+    /// MySQL login and a query.
     Mysql(Query),
-    /// Login, and a query.
+    /// PostgreSQL login and a query.
     Pgsql(Query),
     /// Login and logout.
     Iscsi {
-        /// The name that the director has in it.
+        /// The director's initiator name.
         initiator: String,
-        /// None: a discovery session.
+        /// The target to log in to, or `None` for a discovery session.
         target: Option<String>,
     },
-    /// A text, and a line of the answer.
+    /// Sends a text and expects a matching line in the reply.
     Plain {
-        /// What is sent.
+        /// The text to send.
         send: Secret,
-        /// What the line has in it.
+        /// The pattern that a line must contain.
         expect: String,
     },
 }
 
-/// SQL that gives a row at least.
+/// An SQL query that must return at least one row.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Query {
-    /// Who asks.
+    /// The account to log in with.
     pub login: Login,
-    /// Empty: the server's choice.
+    /// The database. If empty, the server's default.
     pub database: String,
     /// The statement.
     pub text: String,
 }
 
 impl Check {
-    /// One with keepalived's rhythm.
+    /// Creates a check with keepalived's default schedule.
     pub fn new(address: SocketAddr, probe: Probe) -> Check {
         let (source, via) = (None, Via::default());
         Check {
@@ -267,14 +267,14 @@ impl Check {
         }
     }
 
-    /// What it is, in a few words and without a secret: `TCP 10.0.0.1:80`.
+    /// Describes the check briefly and without secrets, such as `TCP 10.0.0.1:80`.
     pub fn words(&self) -> String {
         base::text::shown(&self.probe.words(self.address)).into_owned()
     }
 }
 
 impl Probe {
-    /// Arguments of scripts and queries of URLs may be secrets.
+    /// Omits script arguments and URL queries, because they may contain secrets.
     fn words(&self, address: SocketAddr) -> String {
         let secure = |tls: &Option<Tls>| if tls.is_some() { "S" } else { "" };
         match self {
@@ -321,19 +321,19 @@ impl Dialogue {
     }
 }
 
-/// What is known of a check.
+/// The current state of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Health {
-    /// None before its first verdict. The first success or failure is one.
+    /// The verdict, or `None` until the first success or failure.
     pub is_up: Option<bool>,
-    /// The weight that a script or a file asks for.
+    /// The weight that a script or a file requests.
     pub weight: Option<u32>,
-    /// Why it failed last, or could not be made.
+    /// Why the check last failed, or could not be run.
     pub why: Option<String>,
-    /// How often it was made.
+    /// Number of runs.
     pub runs: u64,
-    /// How often it failed.
+    /// Number of failed runs.
     pub failures: u64,
-    /// How often its verdict changed.
+    /// Number of verdict changes.
     pub changes: u64,
 }

@@ -1,4 +1,4 @@
-//! Connections, their states, and how long each of these lasts.
+//! Connections, their states, and the timeout of each state.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,26 +6,26 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Forward, Protocol, ServiceKey};
 
-/// What a packet's headers say of its ends.
+/// A packet's protocol and endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Tuple {
-    /// Its protocol.
+    /// The transport protocol.
     pub protocol: Protocol,
-    /// Where it comes from.
+    /// The source address and port.
     pub source: SocketAddr,
-    /// Where it goes.
+    /// The destination address and port.
     pub destination: SocketAddr,
 }
 
 impl Tuple {
-    /// That of an answer.
+    /// The tuple of a reply.
     #[must_use]
     pub fn reversed(self) -> Tuple {
         Tuple { protocol: self.protocol, source: self.destination, destination: self.source }
     }
 }
 
-/// Who has sent a packet.
+/// Which side sent a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     /// The client.
@@ -34,7 +34,7 @@ pub enum Direction {
     Outbound,
 }
 
-/// The flags of a TCP header; none for UDP.
+/// The flags of a TCP header. Empty for UDP.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TcpFlags(pub u8);
 
@@ -48,45 +48,45 @@ impl TcpFlags {
     /// RFC 9293 3.1
     pub const ACK: u8 = 16;
 
-    /// Whether one of `flags` is set.
+    /// Whether any of `flags` is set.
     pub fn has(self, flags: u8) -> bool {
         self.0 & flags != 0
     }
 }
 
-/// The state of a connection, as ip_vs has them.
+/// The state of a connection, as in ip_vs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum State {
-    /// Of a template, and before the first packet.
+    /// The state of a template, and of a connection before its first packet.
     None,
-    /// Both ends have agreed.
+    /// The handshake has completed.
     Established,
     /// The server has sent a SYN first.
     SynSent,
     /// The client has sent its SYN.
     SynRecv,
-    /// One end is done.
+    /// One side has closed.
     FinWait,
-    /// Both are.
+    /// Both sides have closed.
     TimeWait,
-    /// It was reset.
+    /// The connection was reset.
     Close,
-    /// The client is done, and the server not yet.
+    /// The client has closed, but the server has not.
     CloseWait,
-    /// The last FIN is under way.
+    /// The last FIN is in flight.
     LastAck,
     /// The server has refused a SYN.
     Listen,
     /// The server has answered the SYN.
     #[serde(rename = "SYNACK")]
     SynAck,
-    /// UDP has no other one.
+    /// The only state for UDP.
     Udp,
 }
 
 impl State {
-    /// All of them with their names, each at its number.
+    /// All states with their names, indexed by their numbers.
     pub const ALL: [(State, &str); 12] = [
         (State::None, "NONE"),
         (State::Established, "ESTABLISHED"),
@@ -102,25 +102,25 @@ impl State {
         (State::Udp, "UDP"),
     ];
 
-    /// As ipvsadm lists it.
+    /// The name as ipvsadm lists it.
     pub fn name(self) -> &'static str {
         Self::ALL[self as usize].1
     }
 
-    /// The one that is `number` as an integer.
+    /// Returns the state with this number.
     pub fn of(number: u8) -> Option<State> {
         Self::ALL.get(usize::from(number)).map(|(state, _)| *state)
     }
 }
 
-/// `ipvsadm --set`, in seconds.
+/// The timeouts of `ipvsadm --set`, in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timeouts {
-    /// Of [`State::Established`].
+    /// The timeout for [`State::Established`].
     pub tcp: u32,
-    /// Of [`State::FinWait`].
+    /// The timeout for [`State::FinWait`].
     pub tcp_fin: u32,
-    /// Of [`State::Udp`].
+    /// The timeout for [`State::Udp`].
     pub udp: u32,
 }
 
@@ -131,7 +131,7 @@ impl Default for Timeouts {
 }
 
 impl Timeouts {
-    /// For how many seconds a connection stays in `state` without a packet.
+    /// The idle timeout of a connection in `state`, in seconds.
     pub fn of(&self, state: State) -> u32 {
         match state {
             State::Established => self.tcp,
@@ -146,45 +146,45 @@ impl Timeouts {
     }
 }
 
-/// A connection, or the template that persistence keeps of a client.
+/// A connection, or a client's persistence template.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connection {
-    /// Whose it is.
+    /// The service that it belongs to.
     pub service: ServiceKey,
-    /// As the client sends. A template has the masked client with port 0, and the service's address; where the service has a mark,
-    /// TCP and the mark as an address, as ip_vs lists it.
+    /// The tuple of the client's packets. A template has the masked client address with port 0, and the service's address. For a
+    /// firewall mark service, a template has TCP and the mark as the address, as ip_vs lists it.
     pub tuple: Tuple,
-    /// [`crate::Server::address`].
+    /// The real server's [`crate::Server::address`].
     pub server: SocketAddr,
-    /// The way that it began with.
+    /// The forwarding method at the time the connection started.
     pub forward: Forward,
-    /// Its source under full NAT.
+    /// The source address and port for full NAT.
     pub local: Option<SocketAddr>,
-    /// Its state.
+    /// The connection's state.
     pub state: State,
-    /// What is left of its timeout.
+    /// The time until the connection expires.
     pub expires_ms: u32,
-    /// Whether it is a template.
+    /// Whether this is a template.
     pub is_template: bool,
-    /// Another director told of it, and none of its packets came here since.
+    /// The connection was received from another director, and none of its packets has arrived here since.
     pub is_adopted: bool,
 }
 
 impl Connection {
-    /// Where its packets go.
+    /// The address and port that the client's packets are forwarded to.
     pub fn destination(&self) -> SocketAddr {
         let maps = self.forward.translates() && self.server.port() != 0;
         SocketAddr::new(self.server.ip(), if maps { self.server } else { self.tuple.destination }.port())
     }
 
-    /// As its replies come, where they pass the director.
+    /// The tuple of the replies, if they pass through the director.
     pub fn reply(&self) -> Option<Tuple> {
         let destination = self.local.unwrap_or(self.tuple.source);
         let reply = Tuple { protocol: self.tuple.protocol, source: self.destination(), destination };
         (self.forward.translates() && !self.is_template).then_some(reply)
     }
 
-    /// The tuple of the template for `client`, whom persistence knows by `mask`.
+    /// The tuple of the template for `client` under the persistence mask `mask`.
     pub fn template_tuple(service: &ServiceKey, client: IpAddr, mask: IpAddr) -> Tuple {
         let masked = match (client, mask) {
             (IpAddr::V4(client), IpAddr::V4(mask)) => IpAddr::V4(client & mask),

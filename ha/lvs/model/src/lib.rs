@@ -1,4 +1,5 @@
-//! What all parts of the load balancer speak of: services and their real servers, connections, checks, and what keeps them.
+//! The types shared by all parts of the load balancer: services and their real servers, connections, checks, and the planes that
+//! store them.
 //!
 //! ```text
 //!   files, ipvsadm ─▶ director ─▶ Plane: the daemon's table │ maps of the kernel │ ip_vs
@@ -25,19 +26,19 @@ pub use service::{
     TunnelChecksum,
 };
 
-/// Services of a director.
+/// Maximum number of services per director.
 pub const SERVICES_MAX: usize = 16_384;
-/// Real servers of a service.
+/// Maximum number of real servers per service.
 pub const SERVERS_MAX: usize = 1024;
-/// Real servers of all services.
+/// Maximum number of real servers across all services.
 pub const ALL_SERVERS_MAX: usize = 32_768;
-/// Addresses that a service with full NAT takes as sources.
+/// Maximum number of source addresses for a full NAT service.
 pub const LOCAL_ADDRESSES_MAX: usize = 16;
 /// The largest weight, as in ipvsadm.
 pub const WEIGHT_MAX: u32 = i32::MAX as u32;
-/// Room for connections and templates, unless an admin says otherwise.
+/// The default capacity for connections and templates.
 pub const CONNECTIONS: u32 = 1 << 18;
-/// The most that an admin may say.
+/// The largest capacity that can be configured.
 pub const CONNECTIONS_MAX: u32 = 1 << 25;
 /// The device name under which a stalled thread of the director fails the monitor of `ocf:plinth:LVS`.
 pub const HEALTH_SCOPE: &str = "load balancer";

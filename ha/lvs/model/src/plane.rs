@@ -1,11 +1,11 @@
-//! What keeps connections and chooses their servers.
+//! The interface of a plane, which stores connections and chooses their servers.
 //!
-//! All planes decide as ip_vs does with its defaults, but for these:
+//! All planes make the same decisions as ip_vs with its defaults, with these exceptions:
 //!
-//! - A template that leads to a server of weight 0 holds only while that server has active connections.
-//! - A SYN for a connection whose server has weight 0 or is removed is scheduled again. So is a UDP packet whose server is removed.
+//! - A template that refers to a server of weight 0 is valid only while that server has active connections.
+//! - A SYN for a connection whose server has weight 0 or was removed is rescheduled. So is a UDP packet whose server was removed.
 //! - With flag-3, sh, mh and dh give no hash bucket to a server of weight 0.
-//! - Where the table is full, a new connection is dropped and counted: none is ever evicted for it.
+//! - If the table is full, a new connection is dropped and counted. No existing connection is ever evicted for it.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -15,61 +15,72 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Connection, Direction, Forward, Server, Service, ServiceKey, TcpFlags, Timeouts, Tuple};
 
-/// Why a plane did not do something, in words.
+/// The error message of a failed plane operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Fault(pub String);
 
-/// A plane that several threads use. Nobody holds it for long: tables are walked in pieces.
+/// A plane shared between threads. The lock is never held for long, because tables are walked in chunks.
 pub type Shared = Arc<Mutex<dyn Plane>>;
 
-/// A table of services with its connections. Who changes it has checked the change, and keeps to the limits of this crate.
+/// A table of services and their connections. The caller must validate each change and observe this crate's limits.
 pub trait Plane: Send {
-    /// Adds a service, or changes it.
+    /// Adds or changes a service.
     fn set_service(&mut self, service: &Service) -> Result<(), Fault>;
-    /// Removes it, and its servers as by [`Self::remove_server`]; nothing where there is none.
+    /// Removes a service, and its servers as [`Self::remove_server`] does. Does nothing if the service does not exist.
     fn remove_service(&mut self, service: &ServiceKey) -> Result<(), Fault>;
-    /// Adds a server before the others of its service, or changes it in its place.
+    /// Adds a server at the front of its service's list, or changes it in place.
     fn set_server(&mut self, service: &ServiceKey, server: &Server) -> Result<(), Fault>;
-    /// Removes it. Its connections stay until they expire, and their packets are dropped; they go on if it is added again.
+    /// Removes a server. Its connections stay until they expire, and their packets are dropped. They resume if the server is
+    /// added again.
     fn remove_server(&mut self, service: &ServiceKey, server: SocketAddr) -> Result<(), Fault>;
-    /// Counts from a connection's next packet on.
+    /// Sets the timeouts. They apply from each connection's next packet.
     fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), Fault>;
-    /// Forgets connections of a server. Of several calls in a row, all but the first may wait until the plane is next read or tended.
+    /// Deletes connections of a server. In a series of calls, all but the first may be deferred until the plane is next read or
+    /// tended.
     fn end(&mut self, service: &ServiceKey, server: SocketAddr, which: Ending) -> Result<(), Fault>;
 
-    /// The table as it is, also what an earlier daemon left in it; servers in the order in which schedulers look at them.
+    /// Returns the current table, including what an earlier daemon left in it. Servers are in the order in which schedulers
+    /// examine them.
     fn figures(&mut self) -> Result<Vec<ServiceFigures>, Fault>;
     /// One service of [`Self::figures`].
     fn figures_of(&mut self, service: &ServiceKey) -> Result<Option<ServiceFigures>, Fault> {
         Ok(self.figures()?.into_iter().find(|figures| figures.service.key == *service))
     }
-    /// Sets the counters of a service and its servers to 0, or of all.
+    /// Zeroes the counters of one service and its servers, or of all services.
     fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), Fault>;
-    /// Adds a piece of all connections and templates to `found`, a few thousand at most, and says where the next piece is. A walk
-    /// begins at 0 and meets at least once whatever was there all the time.
+    /// Appends one chunk of at most a few thousand connections and templates to `found`, and returns the next chunk's cursor. A
+    /// walk starts at 0, and visits every entry that exists throughout the walk at least once.
     fn walk(&mut self, from: u64, now: Mono, found: &mut Vec<Connection>) -> Result<Option<u64>, Fault>;
-    /// What would become of a packet to a service. Nothing changes by it.
+    /// Predicts what would happen to a packet for a service, without changing any state.
     fn predict(&mut self, service: &ServiceKey, tuple: &Tuple, now: Mono) -> Result<Choice, Fault>;
-    /// How packets are forwarded.
+    /// The status of the data path.
     fn path(&mut self) -> PathView;
 
-    /// Whether [`Self::changes`] are gathered.
+    /// Starts or stops collecting [`Self::changes`].
     fn watch(&mut self, wanted: bool) -> Result<(), Fault>;
-    /// What other directors should hear, since the last call: UDP connections and templates that are new, TCP connections that became
-    /// established or changed their state after that, and all of these before half is over of the time that was last told, if packets
-    /// have prolonged it. What [`Self::end`] ended has no time left. Never what is adopted.
+    /// Returns the changes since the last call that other directors should receive:
+    ///
+    /// - new UDP connections and templates;
+    /// - TCP connections that became established, or changed state after that;
+    /// - any of these that packets have extended, before half of the last announced lifetime has passed.
+    ///
+    /// A connection ended by [`Self::end`] has no time left. Adopted connections are never included.
     fn changes(&mut self, now: Mono) -> Result<Changes, Fault>;
-    /// Takes what another director tells: it is added or replaced, and ended where no time is left. It does not replace what had a
-    /// packet here later than there. One whose server is unknown is kept as if that had been removed. What comes with `is_adopted`
-    /// is hearsay, and only added where there is nothing. Says how many found no room.
+    /// Applies connections received from another director. Each is added or replaced, or ended if it has no time left. Returns
+    /// how many did not fit.
+    ///
+    /// An entry is not replaced if it saw a packet here more recently than on the other director. A connection with an unknown
+    /// server is kept as if that server had been removed. A connection that arrives with `is_adopted` is second-hand, and is
+    /// added only if there is no entry for it.
     fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, Fault>;
 
-    /// Lets connections expire, and follows the machine's interfaces and routes: a bounded piece of work, four times a second.
+    /// Expires connections, and tracks the host's interfaces and routes. Does a bounded amount of work, and is called four times
+    /// per second.
     fn tend(&mut self, now: Mono) -> Result<(), Fault>;
-    /// For packets that come to the daemon; none where the kernel does all.
+    /// The interface for packets that reach the daemon, or `None` if the kernel handles all packets.
     fn flows(&mut self) -> Option<&mut dyn Flows>;
-    /// Takes away what it has put into the kernel. A plane that is only dropped goes on there, for the next daemon.
+    /// Removes the plane's state from the kernel. A plane that is only dropped keeps running there, for the next daemon.
     fn close(&mut self) -> Result<(), Fault>;
 }
 
@@ -84,52 +95,53 @@ pub enum Scheduling {
     BeforeFirewall,
 }
 
-/// What a plane does for a packet that the daemon forwards itself.
+/// The plane's operations for packets that the daemon forwards itself.
 pub trait Flows {
-    /// Finds its connection, in either direction, or makes one; counts it, and steps the state.
+    /// Finds the packet's connection in either direction, or creates one. Counts the packet and advances the connection's state.
     fn packet(&mut self, seen: &Seen, now: Mono) -> Verdict;
-    /// The connection that a packet with `tuple` belongs to, for an ICMP error about it. Nothing changes by it.
+    /// Finds the connection of a packet with `tuple`, for an ICMP error about that packet. Changes no state.
     fn find(&mut self, tuple: &Tuple, now: Mono) -> Option<Found>;
 }
 
-/// A packet, as far as a plane cares.
+/// The properties of a packet that a plane needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// Its ends.
+    /// The protocol and endpoints.
     pub tuple: Tuple,
-    /// Its flags.
+    /// The TCP flags.
     pub flags: TcpFlags,
-    /// The firewall's mark; 0: none.
+    /// The firewall mark, or 0 for none.
     pub mark: u32,
-    /// With its IP header.
+    /// The length, including the IP header.
     pub bytes: u32,
 }
 
-/// What becomes of a packet.
+/// What to do with a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It is the machine's: no service has it, or it is TCP without a connection and begins none.
+    /// Pass the packet to the host. It matches no service, or it is a TCP packet that neither has nor opens a connection.
     Pass,
-    /// Its server is removed, or the table is full.
+    /// Drop the packet, because its server was removed or the table is full.
     Drop,
-    /// No server takes it: the client is told that the port is unreachable.
+    /// No server accepts the packet. The client is told that the port is unreachable.
     Refuse,
-    /// It goes on.
+    /// Forward the packet.
     Forward(Found),
 }
 
 /// A packet's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// Who has sent the packet.
+    /// Which side sent the packet.
     pub direction: Direction,
-    /// The connection's.
+    /// The connection's forwarding information.
     pub course: Course,
-    /// The handshake was not over before this packet: under full NAT it tells the client's address, where it has room.
+    /// The handshake had not completed before this packet. With full NAT, the packet then carries the client's address if there
+    /// is space for it.
     pub is_opening: bool,
 }
 
-/// The way of a connection's packets.
+/// The information needed to forward a connection's packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Course {
     /// [`Connection::tuple`]
@@ -148,57 +160,57 @@ impl From<&Connection> for Course {
     }
 }
 
-/// Which connections of a server end.
+/// Which of a server's connections to end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// Those of UDP, and templates: their clients come to another server with the next packet.
+    /// UDP connections and templates. Their clients move to another server with the next packet.
     Unbound,
-    /// All.
+    /// All connections and templates.
     All,
 }
 
-/// See [`Plane::changes`].
+/// The result of [`Plane::changes`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// As they are now.
+    /// The changed connections, in their current state.
     pub connections: Vec<Connection>,
-    /// There were more than are kept: only a walk tells all.
+    /// Some changes were lost because there were too many. Only a full walk recovers them.
     pub overflowed: bool,
 }
 
-/// See [`Plane::predict`].
+/// The result of [`Plane::predict`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Choice {
-    /// It has a connection.
+    /// The packet belongs to an existing connection.
     Connection(Connection),
-    /// Its client has a template that holds.
+    /// The client has a valid template.
     Template(Connection),
-    /// The scheduler would take this server next.
+    /// The scheduler would choose this server next.
     Scheduled(SocketAddr),
-    /// No server would take it.
+    /// No server would accept the packet.
     Nobody,
-    /// The plane cannot know: ip_vs does not tell where its schedulers stand.
+    /// The plane cannot tell, because ip_vs does not expose its schedulers' state.
     Unknown,
 }
 
-/// What went through, or so much a second.
+/// Traffic counters, either totals or rates per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
     /// New connections.
     pub connections: u64,
-    /// From clients.
+    /// Packets from clients.
     pub in_packets: u64,
-    /// To clients.
+    /// Packets to clients.
     pub out_packets: u64,
-    /// From clients.
+    /// Bytes from clients.
     pub in_bytes: u64,
-    /// To clients.
+    /// Bytes to clients.
     pub out_bytes: u64,
 }
 
 impl Counters {
-    /// Each of them with that of `other`.
+    /// Combines each counter with its counterpart in `other`.
     #[must_use]
     pub fn zip(self, other: Counters, with: impl Fn(u64, u64) -> u64) -> Counters {
         Counters {
@@ -211,47 +223,47 @@ impl Counters {
     }
 }
 
-/// A service of a plane.
+/// A service in a plane, with its statistics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceFigures {
-    /// As it was set.
+    /// The service's settings.
     pub service: Service,
-    /// Also of servers that were removed.
+    /// The traffic counters, including those of removed servers.
     pub counters: Counters,
-    /// Its servers.
+    /// The service's servers.
     pub servers: Vec<ServerFigures>,
 }
 
-/// A server of a plane.
+/// A server in a plane, with its statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServerFigures {
-    /// As it was set.
+    /// The server's settings.
     pub server: Server,
-    /// Its connections that count as active, adopted ones too.
+    /// Number of active connections, including adopted connections.
     pub active: u32,
-    /// The others.
+    /// Number of inactive connections.
     pub inactive: u32,
-    /// Templates that lead to it.
+    /// Number of templates that refer to the server.
     pub templates: u32,
-    /// It has passed its upper threshold, and not yet the lower one.
+    /// The server has reached its upper threshold, and has not yet fallen below the lower threshold.
     pub is_overloaded: bool,
-    /// What went through.
+    /// The traffic counters.
     pub counters: Counters,
 }
 
-/// See [`Plane::path`].
+/// The result of [`Plane::path`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathView {
-    /// Interfaces that have a program: the name, `xdp` or `tc` or `packet`, and why it is not a faster one.
+    /// For each served interface: its name, its hook (`xdp`, `tc` or `packet`), and why it does not use a faster hook.
     pub interfaces: Vec<(String, String, Option<String>)>,
-    /// Connections and templates.
+    /// Number of connections and templates.
     pub entries: u64,
-    /// Room for them.
+    /// The capacity for connections and templates.
     pub room: u64,
-    /// New connections that found none.
+    /// Number of new connections dropped because the table was full.
     pub dropped_full: u64,
-    /// What the table takes.
+    /// The memory that the table uses.
     pub memory_bytes: u64,
-    /// What is not as it should be.
+    /// Current problems.
     pub problems: Vec<String>,
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-/// What is balanced.
+/// A transport protocol that can be balanced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
@@ -16,7 +16,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// As in an IP header.
+    /// The protocol number, as in an IP header.
     pub const fn number(self) -> u8 {
         match self {
             Protocol::Tcp => 6,
@@ -24,7 +24,7 @@ impl Protocol {
         }
     }
 
-    /// The one with that number.
+    /// Returns the protocol with this number.
     pub fn of(number: u8) -> Option<Protocol> {
         [Protocol::Tcp, Protocol::Udp].into_iter().find(|p| p.number() == number)
     }
@@ -36,7 +36,7 @@ impl fmt::Display for Protocol {
     }
 }
 
-/// Of addresses.
+/// An address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Family {
@@ -47,12 +47,12 @@ pub enum Family {
 }
 
 impl Family {
-    /// That of `ip`.
+    /// The address family of `ip`.
     pub fn of(ip: IpAddr) -> Family {
         if ip.is_ipv4() { Family::Inet } else { Family::Inet6 }
     }
 
-    /// The mask of its first `bits`; of all, where it has fewer.
+    /// The netmask for a prefix length. If `bits` exceeds the address length, the mask is all ones.
     pub fn mask(self, bits: u8) -> IpAddr {
         let ones = !u128::MAX.checked_shr(bits.into()).unwrap_or(0);
         match self {
@@ -62,28 +62,28 @@ impl Family {
     }
 }
 
-/// Which packets a service is for.
+/// Identifies a service by the packets that it matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServiceKey {
-    /// Those to an address. Port 0 stands for all ports that have no service of their own, and needs persistence.
+    /// Packets to an address. Port 0 matches all ports that have no service of their own, and requires persistence.
     Port {
-        /// Their protocol.
+        /// The packets' protocol.
         protocol: Protocol,
-        /// Where they go.
+        /// The packets' destination.
         address: SocketAddr,
     },
-    /// Those that the firewall has marked, TCP and UDP. It goes before a service by address.
+    /// TCP and UDP packets with a firewall mark. Takes precedence over a service by address.
     Mark {
-        /// The mark; never 0.
+        /// The mark, which is never 0.
         mark: u32,
-        /// Their family.
+        /// The packets' address family.
         family: Family,
     },
 }
 
 impl ServiceKey {
-    /// That of its clients.
+    /// The address family of the service's clients.
     pub fn family(&self) -> Family {
         match self {
             ServiceKey::Port { address, .. } => Family::of(address.ip()),
@@ -91,7 +91,7 @@ impl ServiceKey {
         }
     }
 
-    /// Its port; 0 where it has all.
+    /// The service's port, or 0 if it matches all ports.
     pub fn port(&self) -> u16 {
         match self {
             ServiceKey::Port { address, .. } => address.port(),
@@ -110,7 +110,7 @@ impl fmt::Display for ServiceKey {
     }
 }
 
-/// How a real server is chosen for a new connection: as by ip_vs's scheduler of that name.
+/// The algorithm that chooses a real server for a new connection. Each behaves like the ip_vs scheduler of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Scheduler {
@@ -124,7 +124,7 @@ pub enum Scheduler {
     Wlc,
     /// Locality-based least connections.
     Lblc,
-    /// The same with replication.
+    /// Locality-based least connections with replication.
     Lblcr,
     /// Destination hashing.
     Dh,
@@ -143,7 +143,7 @@ pub enum Scheduler {
 }
 
 impl Scheduler {
-    /// All of them with their names, in the order above.
+    /// All schedulers with their names, in declaration order.
     pub const ALL: [(Scheduler, &str); 13] = [
         (Scheduler::Rr, "rr"),
         (Scheduler::Wrr, "wrr"),
@@ -160,12 +160,12 @@ impl Scheduler {
         (Scheduler::Mh, "mh"),
     ];
 
-    /// As ipvsadm calls it.
+    /// The name that ipvsadm uses.
     pub fn name(self) -> &'static str {
         Self::ALL[self as usize].1
     }
 
-    /// The one that is called so.
+    /// Returns the scheduler with this name.
     pub fn named(name: &str) -> Option<Scheduler> {
         Self::ALL.iter().find(|(_, own)| *own == name).map(|(scheduler, _)| *scheduler)
     }
@@ -174,69 +174,69 @@ impl Scheduler {
 /// ipvsadm's `--sched-flags`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SchedulerFlags {
-    /// flag-1: sh and mh try another server where the first one takes nothing.
+    /// flag-1: sh and mh try another server if the first choice accepts no connections.
     pub fallback: bool,
-    /// flag-2: they hash the port, too.
+    /// flag-2: sh and mh also hash the port.
     pub port: bool,
     /// flag-3: sh, mh and dh build their hash table without the servers of weight 0. ip_vs stores this flag and ignores it.
     pub third: bool,
 }
 
-/// A client comes back to the server that it had.
+/// Persistence settings, which send a returning client to the same server as before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Persistence {
-    /// For how long.
+    /// How long a client stays bound to its server.
     pub timeout_s: u32,
-    /// Clients that are equal under it count as one; of the service's family.
+    /// Clients that are equal under this mask count as one client. It is of the service's address family.
     pub mask: IpAddr,
 }
 
 /// A virtual service, without its servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
-    /// Its packets.
+    /// The packets that the service matches.
     pub key: ServiceKey,
-    /// Its scheduler.
+    /// The scheduling algorithm.
     pub scheduler: Scheduler,
     /// The scheduler's flags.
     pub flags: SchedulerFlags,
-    /// Its persistence.
+    /// The persistence settings, if the service is persistent.
     pub persistence: Option<Persistence>,
-    /// Each UDP packet is scheduled anew.
+    /// Schedule each UDP packet separately.
     pub one_packet: bool,
-    /// The sources of full NAT; none: the director's own address towards the server.
+    /// The source addresses for full NAT. If empty, the director's own address towards the server is used.
     pub local_addresses: Vec<IpAddr>,
 }
 
 impl Service {
-    /// One with nothing but a scheduler.
+    /// Creates a service with only a scheduler set.
     pub fn new(key: ServiceKey, scheduler: Scheduler) -> Service {
         let flags = SchedulerFlags::default();
         Service { key, scheduler, flags, persistence: None, one_packet: false, local_addresses: Vec::new() }
     }
 }
 
-/// How packets get to a real server.
+/// The method by which packets are forwarded to a real server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Forward {
-    /// Their destination is changed, and replies come back through the director.
+    /// NAT: the destination is rewritten, and replies return through the director.
     Nat,
-    /// Direct routing: as they are, to the server's link-layer address.
+    /// Direct routing: packets are sent unchanged to the server's link-layer address.
     Route,
-    /// Inside of another packet.
+    /// Packets are encapsulated in another packet.
     Tunnel(Tunnel),
-    /// Their source is changed, too; TCP tells the client's address in option 254.
+    /// Full NAT: the source is also rewritten. TCP carries the client's address in option 254.
     FullNat,
 }
 
 impl Forward {
-    /// Whether the server's port counts, and replies pass the director.
+    /// Whether this is a NAT method, in which the server's port applies and replies pass through the director.
     pub fn translates(self) -> bool {
         matches!(self, Forward::Nat | Forward::FullNat)
     }
 
-    /// As ipvsadm lists it.
+    /// The name as ipvsadm lists it.
     pub fn word(self) -> &'static str {
         match self {
             Forward::Nat => "Masq",
@@ -247,22 +247,22 @@ impl Forward {
     }
 }
 
-/// What is put around a packet.
+/// The encapsulation of a tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Tunnel {
-    /// An IP header alone.
+    /// Only an outer IP header.
     Ipip,
     /// Generic UDP encapsulation.
     Gue {
         /// The server's UDP port.
         port: u16,
-        /// What is summed.
+        /// The checksum mode.
         checksum: TunnelChecksum,
     },
-    /// RFC 2784.
+    /// Generic routing encapsulation (RFC 2784).
     Gre {
-        /// Whether it has a checksum.
+        /// Whether the GRE header has a checksum.
         checksum: bool,
     },
 }
@@ -282,20 +282,21 @@ pub enum TunnelChecksum {
 /// A real server of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
-    /// What it is known by in its service. Port 0: the port that the client asked for. Only a tunnel leads to another family.
+    /// Identifies the server within its service. Port 0 means the port that the client requested. Only a tunnel can reach another
+    /// address family.
     pub address: SocketAddr,
-    /// The way there.
+    /// The forwarding method.
     pub forward: Forward,
-    /// 0: no new connections.
+    /// The weight. With 0, the server gets no new connections.
     pub weight: u32,
-    /// With so many connections it takes no new ones; 0: no limit.
+    /// The connection count at which the server stops getting new connections, or 0 for no limit.
     pub upper: u32,
-    /// Below so many it takes them again; 0: three quarters of `upper`.
+    /// The count below which it gets new connections again, or 0 for three quarters of `upper`.
     pub lower: u32,
 }
 
 impl Server {
-    /// One without thresholds.
+    /// Creates a server without thresholds.
     pub fn new(address: SocketAddr, forward: Forward, weight: u32) -> Server {
         Server { address, forward, weight, upper: 0, lower: 0 }
     }

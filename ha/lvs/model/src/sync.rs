@@ -1,73 +1,74 @@
-//! Who hears of a director's connections.
+//! The settings and status of connection sync between directors.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-/// Where ip_vs sends its own.
+/// The multicast group that ip_vs uses for its own sync.
 pub const GROUP: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(224, 0, 0, 81)), 8848);
 
-/// `ipvsadm --start-daemon`, keepalived's `lvs_sync_daemon`, or the nodes of a cluster.
+/// Sync settings, from `ipvsadm --start-daemon`, keepalived's `lvs_sync_daemon`, or the nodes of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// Directors with another one are not heard.
+    /// The sync ID. Directors with a different ID are ignored.
     pub id: u8,
-    /// Where the others are.
+    /// How to reach the other directors.
     pub reach: Reach,
-    /// The largest datagram; 0: what fits.
+    /// The maximum datagram size, or 0 for the largest size that fits.
     pub bytes_max: u16,
 }
 
-/// Where other directors are.
+/// How to reach other directors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reach {
-    /// In a multicast group.
+    /// Through a multicast group.
     Group {
-        /// On which interface.
+        /// The interface to use.
         interface: String,
         /// The group, with its port.
         address: SocketAddr,
-        /// Of datagrams.
+        /// The TTL of the datagrams.
         ttl: u8,
     },
-    /// At these addresses.
+    /// By unicast.
     Peers {
-        /// This one's.
+        /// This director's address.
         own: SocketAddr,
-        /// Theirs.
+        /// The other directors' addresses.
         others: Vec<SocketAddr>,
     },
 }
 
-/// How far it is.
+/// The sync status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// This director has all that the others had when it came or last heard them again, or has found nobody.
+    /// This director has all connections that the others had when it started or last regained contact, or it has found no other
+    /// director.
     pub is_whole: bool,
-    /// Whether datagrams prove a key.
+    /// Whether datagrams are authenticated with a key.
     pub is_keyed: bool,
-    /// Those that were heard.
+    /// The directors that have been heard from.
     pub peers: Vec<PeerView>,
-    /// Connections that were told.
+    /// Number of connections sent.
     pub sent: u64,
-    /// Connections that were heard of.
+    /// Number of connections received.
     pub received: u64,
-    /// Datagrams that were malformed or proved no key.
+    /// Number of datagrams that were malformed or failed authentication.
     pub refused: u64,
-    /// What is not as it should be.
+    /// Current problems.
     pub problems: Vec<String>,
 }
 
 /// Another director.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerView {
-    /// Where it sends from.
+    /// The peer's source address.
     pub address: SocketAddr,
-    /// Its connections and templates, as it said last.
+    /// The number of connections and templates that the peer last reported.
     pub entries: u64,
-    /// Since then.
+    /// The age of that report.
     pub age_ms: u64,
-    /// Whether it says that it hears this one.
+    /// Whether the peer reports that it receives this director's datagrams.
     pub hears_us: bool,
 }

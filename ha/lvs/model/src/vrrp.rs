@@ -1,4 +1,4 @@
-//! Virtual routers: what files say of them, with keepalived's defaults, and how they are.
+//! The configuration of virtual routers, with keepalived's defaults, and their status.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -7,22 +7,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::wanted::Script;
 
-/// Instances of a machine.
+/// Maximum number of instances per host.
 pub const INSTANCES_MAX: usize = 1024;
-/// Addresses of an advert.
+/// Maximum number of addresses in an advert.
 pub const ADDRESSES_MAX: usize = 255;
-/// Unicast peers of an instance.
+/// Maximum number of unicast peers per instance.
 pub const PEERS_MAX: usize = 64;
-/// Scripts, files and processes that are tracked.
+/// Maximum number of tracked scripts, files and processes.
 pub const TRACKERS_MAX: usize = 256;
-/// The priority of the router whose own the addresses are.
+/// The priority of the router that owns the addresses.
 pub const OWNER: u8 = 255;
-/// Where adverts go.
+/// The IPv4 multicast group for adverts.
 pub const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 18);
-/// The same in IPv6.
+/// The IPv6 multicast group for adverts.
 pub const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x12);
 
-/// All that a file says of them. What `global_defs` says is put into each instance by who reads the file.
+/// The VRRP configuration of a file. The parser copies the settings from `global_defs` into each instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Setup {
     /// `vrrp_instance`
@@ -35,14 +35,14 @@ pub struct Setup {
     pub files: BTreeMap<String, TrackedFile>,
     /// `vrrp_track_process`, by name.
     pub processes: BTreeMap<String, TrackedProcess>,
-    /// `static_ipaddress`: the machine's own, whatever the states. Each names its interface.
+    /// `static_ipaddress`: addresses that the host has in every VRRP state. Each names its interface.
     pub static_addresses: Vec<Address>,
     /// `static_routes`
     pub static_routes: Vec<Route>,
 }
 
 impl Setup {
-    /// Takes in what another file says. Nothing changes where the two contradict each other.
+    /// Merges another file's configuration. Nothing changes if the two conflict.
     pub fn merge(&mut self, other: Setup) -> Result<(), String> {
         let mut both = self.clone();
         both.instances.extend(other.instances);
@@ -57,7 +57,7 @@ impl Setup {
         Ok(())
     }
 
-    /// Whether its parts fit together. An error begins with the place.
+    /// Checks that the configuration is consistent. An error starts with the location.
     pub fn check(&self) -> Result<(), String> {
         if let Some(instance) = self.instances.get(INSTANCES_MAX) {
             return Err(format!("{}: there is room for {INSTANCES_MAX} instances", instance.place));
@@ -126,7 +126,7 @@ fn join<T: PartialEq>(
 /// `vrrp_instance`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Instance {
-    /// Its name.
+    /// The instance's name.
     pub name: String,
     /// `FILE:LINE`
     pub place: String,
@@ -134,7 +134,7 @@ pub struct Instance {
     pub interface: String,
     /// `virtual_router_id`: 1 to 255.
     pub id: u8,
-    /// `version`, `vrrp_version`: 2 or 3. IPv6 speaks 3 whatever this says.
+    /// `version`, `vrrp_version`: 2 or 3. IPv6 always uses version 3.
     pub version: u8,
     /// `state MASTER`
     pub starts_as_master: bool,
@@ -142,54 +142,54 @@ pub struct Instance {
     pub priority: u8,
     /// `advert_int`: whole seconds up to 255 in version 2, hundredths up to 40.95 in version 3.
     pub advert_ms: u32,
-    /// `down_timer_adverts`: so many must be missed.
+    /// `down_timer_adverts`: the number of adverts that must be missed before the master counts as down.
     pub down_adverts: u8,
-    /// Not `nopreempt`, which has no effect beside `state MASTER`.
+    /// The inverse of `nopreempt`, which has no effect with `state MASTER`.
     pub preempts: bool,
-    /// `preempt_delay`, which has none there either.
+    /// `preempt_delay`, which also has no effect with `state MASTER`.
     pub preempt_delay_ms: u32,
     /// `vrrp_startup_delay`
     pub startup_delay_ms: u32,
-    /// `auth_pass` of `auth_type PASS`, filled with zeros; only version 2 has one.
+    /// `auth_pass` for `auth_type PASS`, padded with zeros. Only version 2 has a password.
     pub password: Option<[u8; 8]>,
-    /// `mcast_src_ip`, `unicast_src_ip`; none: the interface's first address.
+    /// `mcast_src_ip`, `unicast_src_ip`. Defaults to the interface's first address.
     pub source: Option<IpAddr>,
-    /// `mcast_dst_ip`, `vrrp_mcast_group4`, `vrrp_mcast_group6`; none: the standard's.
+    /// `mcast_dst_ip`, `vrrp_mcast_group4`, `vrrp_mcast_group6`. Defaults to the standard group.
     pub group: Option<IpAddr>,
-    /// `unicast_peer`; none: multicast.
+    /// `unicast_peer`. If empty, multicast is used.
     pub peers: Vec<IpAddr>,
-    /// `check_unicast_src`: only these are heard.
+    /// `check_unicast_src`: accept adverts only from the peers.
     pub checks_source: bool,
-    /// Not `skip_check_adv_addr`: an advert with other addresses is named in the log.
+    /// The inverse of `skip_check_adv_addr`: log an advert that lists different addresses.
     pub checks_addresses: bool,
-    /// `v3_checksum_as_v2`: in IPv4 the sum is without the pseudo header.
+    /// `v3_checksum_as_v2`: for IPv4, the checksum excludes the pseudo header.
     pub checksum_as_v2: bool,
-    /// `virtual_ipaddress`: of one family. Version 2 can do without.
+    /// `virtual_ipaddress`: all of one address family. May be empty in version 2.
     pub addresses: Vec<Address>,
-    /// `virtual_ipaddress_excluded`: not in adverts, and of any family.
+    /// `virtual_ipaddress_excluded`: not listed in adverts, and of any address family.
     pub excluded: Vec<Address>,
     /// `virtual_routes`
     pub routes: Vec<Route>,
-    /// `use_vmac`: the name of the interface, which is `vrrp.ID` unless the file gives one.
+    /// `use_vmac`: the interface's name, which is `vrrp.ID` unless the file specifies another.
     pub vmac: Option<String>,
-    /// `vmac_xmit_base`: adverts leave with the interface's own MAC address.
+    /// `vmac_xmit_base`: send adverts with the base interface's own MAC address.
     pub vmac_xmit_base: bool,
-    /// Not `dont_track_primary`: it is at fault while its interface is down.
+    /// The inverse of `dont_track_primary`: the instance is in FAULT while its interface is down.
     pub tracks_interface: bool,
     /// `track_interface`, `track_script`, `track_file`, `track_process`
     pub tracks: Vec<Track>,
     /// `garp_*`
     pub announcements: Announcements,
-    /// Not `lower_prio_no_advert`: a master answers a lower priority at once.
+    /// The inverse of `lower_prio_no_advert`: a master immediately answers an advert with a lower priority.
     pub answers_lower: bool,
-    /// `higher_prio_send_advert`: a master sends a last advert before it gives way.
+    /// `higher_prio_send_advert`: a master sends a last advert before it yields.
     pub answers_higher: bool,
     /// `notify*`
     pub notify: Notify,
 }
 
 impl Instance {
-    /// One of which nothing is said yet: it lacks its interface, id and addresses.
+    /// Creates an instance with default settings. It still needs its interface, ID and addresses.
     pub fn new(name: String, place: String) -> Instance {
         Instance {
             name,
@@ -225,17 +225,17 @@ impl Instance {
         }
     }
 
-    /// Whether its adverts are IPv6.
+    /// Whether the instance sends its adverts over IPv6.
     pub fn is_v6(&self) -> bool {
         self.addresses.first().is_some_and(|address| address.ip.is_ipv6())
     }
 
-    /// The version of its adverts.
+    /// The VRRP version of the instance's adverts.
     pub fn spoken_version(&self) -> u8 {
         if self.is_v6() { 3 } else { self.version }
     }
 
-    /// Where its adverts go if it has no peers.
+    /// The destination of adverts if the instance has no unicast peers.
     pub fn multicast_group(&self) -> IpAddr {
         self.group.unwrap_or(if self.is_v6() { GROUP_V6.into() } else { GROUP_V4.into() })
     }
@@ -292,17 +292,17 @@ impl Instance {
 /// A line of `virtual_ipaddress`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Address {
-    /// Itself.
+    /// The address.
     pub ip: IpAddr,
-    /// The length of its network.
+    /// The prefix length.
     pub prefix: u8,
-    /// `dev`; none: the instance's.
+    /// `dev`. Defaults to the instance's interface.
     pub interface: Option<String>,
     /// `label`
     pub label: Option<String>,
     /// `brd`
     pub broadcast: Option<Ipv4Addr>,
-    /// `scope`, as the kernel counts: 0 global, 200 site, 253 link, 254 host.
+    /// `scope`, in the kernel's numbering: 0 global, 200 site, 253 link, 254 host.
     pub scope: u8,
     /// `noprefixroute`
     pub no_prefix_route: bool,
@@ -311,7 +311,7 @@ pub struct Address {
 }
 
 impl Address {
-    /// One of which nothing else is said.
+    /// Creates a host address with default options.
     pub fn new(ip: IpAddr) -> Address {
         let prefix = if ip.is_ipv6() { 128 } else { 32 };
         Address {
@@ -332,7 +332,7 @@ impl Address {
 pub struct Route {
     /// `to`; `default` is the unspecified address with prefix 0.
     pub to: IpAddr,
-    /// The length of that network.
+    /// The destination's prefix length.
     pub prefix: u8,
     /// `via`, `gw`
     pub via: Option<IpAddr>,
@@ -344,16 +344,16 @@ pub struct Route {
     pub metric: Option<u32>,
     /// `table`
     pub table: u32,
-    /// `scope`, as of an address; none: as `ip route` chooses it.
+    /// `scope`, numbered as for an address. If `None`, it is chosen as `ip route` would.
     pub scope: Option<u8>,
     /// `blackhole`
     pub is_blackhole: bool,
-    /// `onlink`: the gateway is on the link, though in none of its networks.
+    /// `onlink`: the gateway is on the link, although it is in none of the link's subnets.
     pub is_onlink: bool,
 }
 
 impl Route {
-    /// One in the main table, of which nothing else is said.
+    /// Creates a route in the main table with default options.
     pub fn new(to: IpAddr, prefix: u8) -> Route {
         let (via, interface, source, metric, scope) = (None, None, None, None, None);
         Route {
@@ -371,20 +371,20 @@ impl Route {
     }
 }
 
-/// When a master tells its neighbours where the addresses are.
+/// When a master announces its addresses to its neighbours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Announcements {
-    /// `garp_master_repeat`: so many at a time when it becomes master.
+    /// `garp_master_repeat`: the number of announcements per burst after becoming master.
     pub repeat: u32,
-    /// `garp_master_delay`: and again after this; 0: not.
+    /// `garp_master_delay`: the delay before a second burst, or 0 for none.
     pub delay_ms: u32,
-    /// `garp_master_refresh`: and always after this; 0: not.
+    /// `garp_master_refresh`: the interval between periodic bursts, or 0 for none.
     pub refresh_ms: u32,
-    /// `garp_master_refresh_repeat`: so many then.
+    /// `garp_master_refresh_repeat`: the number of announcements per periodic burst.
     pub refresh_repeat: u32,
-    /// `garp_lower_prio_repeat`: so many when another master is heard; none: as `repeat`.
+    /// `garp_lower_prio_repeat`: the number of announcements when another master is heard. Defaults to `repeat`.
     pub lower_repeat: Option<u32>,
-    /// `garp_lower_prio_delay`: and again after this; none: as `delay_ms`.
+    /// `garp_lower_prio_delay`: the delay before a second such burst. Defaults to `delay_ms`.
     pub lower_delay_ms: Option<u32>,
 }
 
@@ -402,7 +402,7 @@ impl Default for Announcements {
     }
 }
 
-/// Who is told of a new state.
+/// The scripts to run on a state change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Notify {
     /// `notify_master`
@@ -413,46 +413,47 @@ pub struct Notify {
     pub fault: Option<Script>,
     /// `notify_stop`
     pub stop: Option<Script>,
-    /// `notify`: after those, with `INSTANCE` or `GROUP`, the name, the state and the priority as further arguments.
+    /// `notify`: runs after the other scripts, with `INSTANCE` or `GROUP`, the name, the state and the priority as additional
+    /// arguments.
     pub any: Option<Script>,
-    /// `notify_master_rx_lower_pri`, of an instance.
+    /// `notify_master_rx_lower_pri`, for instances only.
     pub lower_heard: Option<Script>,
 }
 
-/// `vrrp_sync_group`: its instances are all master, or none is.
+/// `vrrp_sync_group`: either all of its instances are master, or none is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
-    /// Its name.
+    /// The group's name.
     pub name: String,
     /// `FILE:LINE`
     pub place: String,
     /// `group`
     pub members: Vec<String>,
-    /// What each of them tracks besides its own.
+    /// What every member tracks in addition to its own list.
     pub tracks: Vec<Track>,
-    /// `sync_group_tracking_weight`. Without it, weights do not count in a group of several: an interface that has one is
-    /// tracked as without, and anything else that has one is not tracked.
+    /// `sync_group_tracking_weight`. Without it, weights are ignored in a group of several instances: a weighted interface is
+    /// tracked as if it had no weight, and any other weighted object is not tracked.
     pub tracks_weights: bool,
     /// `notify*`
     pub notify: Notify,
 }
 
-/// A line of `track_script` and its like.
+/// An entry of `track_script` or a similar list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Track {
-    /// What.
+    /// The tracked object.
     pub what: Tracked,
-    /// The line's, or else the definition's. 0: a failure is a fault. Above: added to the priority while all is well. Below:
-    /// added while it fails. A file's number is multiplied by it.
+    /// The entry's weight, or else the definition's. With 0, a failure causes a fault. A positive weight is added to the priority
+    /// while the object is healthy, and a negative weight while it fails. A file's number is multiplied by the weight.
     pub weight: i32,
-    /// `reverse`: success and failure change places.
+    /// `reverse`: swaps success and failure.
     pub is_reversed: bool,
 }
 
-/// What is tracked, by its name.
+/// A tracked object, identified by name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Tracked {
-    /// Whether it is up and has a carrier.
+    /// An interface, which must be up and have a carrier.
     Interface(String),
     /// One of [`Setup::scripts`].
     Script(String),
@@ -473,62 +474,62 @@ impl std::fmt::Display for Tracked {
     }
 }
 
-/// `vrrp_script`; its `weight` (0) goes into each [`Track`].
+/// `vrrp_script`. Its `weight` (default 0) is copied into each [`Track`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrackedScript {
     /// `script`, `user`
     pub script: Script,
     /// `interval`
     pub interval_ms: u32,
-    /// `timeout`; none: the interval.
+    /// `timeout`. Defaults to the interval.
     pub timeout_ms: Option<u32>,
     /// `rise`
     pub rise: u32,
     /// `fall`
     pub fall: u32,
-    /// `init_fail`: it counts as failed from the start. Otherwise its first run decides, and instances wait for that.
+    /// `init_fail`: the script counts as failed initially. Otherwise its first run decides, and instances wait for that run.
     pub starts_failed: bool,
 }
 
 impl TrackedScript {
-    /// One of which nothing else is said.
+    /// Creates a tracked script with default settings.
     pub fn new(script: Script) -> TrackedScript {
         TrackedScript { script, interval_ms: 1000, timeout_ms: None, rise: 1, fall: 1, starts_failed: false }
     }
 }
 
-/// `track_file`; its `weight` (1) goes into each [`Track`].
+/// `track_file`. Its `weight` (default 1) is copied into each [`Track`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrackedFile {
     /// `file`
     pub path: String,
-    /// `init_file`: written where there is no file.
+    /// `init_file`: the value to write if the file does not exist.
     pub initial: Option<i64>,
-    /// `overwrite`: also where there is one.
+    /// `overwrite`: write the value even if the file exists.
     pub overwrites: bool,
 }
 
-/// `vrrp_track_process`; its `weight` (0) goes into each [`Track`].
+/// `vrrp_track_process`. Its `weight` (default 0) is copied into each [`Track`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrackedProcess {
-    /// `process`: the name, and arguments.
+    /// `process`: the name and arguments.
     pub words: Vec<String>,
     /// `full_command`: the name is compared with the command line's first word.
     pub full_command: bool,
-    /// `param_match`; none: arguments do not count.
+    /// `param_match`. If `None`, arguments are ignored.
     pub arguments: Option<ArgumentMatch>,
-    /// `quorum`: at least so many run.
+    /// `quorum`: the minimum number of running processes.
     pub quorum: u32,
-    /// `quorum_max`: and at most so many.
+    /// `quorum_max`: the maximum number of running processes.
     pub quorum_max: u32,
-    /// `fork_delay`, `delay`: for so long before it counts as up.
+    /// `fork_delay`, `delay`: the delay before the process counts as up.
     pub up_delay_ms: u32,
-    /// `terminate_delay`, `delay`: and before it counts as down.
+    /// `terminate_delay`, `delay`: the delay before the process counts as down.
     pub down_delay_ms: u32,
 }
 
 impl TrackedProcess {
-    /// One of which nothing else is said.
+    /// Creates a tracked process with default settings.
     pub fn new(words: Vec<String>) -> TrackedProcess {
         let (quorum, quorum_max, up_delay_ms, down_delay_ms) = (1, u32::MAX, 0, 0);
         TrackedProcess {
@@ -546,11 +547,11 @@ impl TrackedProcess {
 /// `param_match`
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ArgumentMatch {
-    /// These and no others.
+    /// The arguments must match exactly.
     Exact,
-    /// These first.
+    /// The process's arguments must start with these.
     Initial,
-    /// These first, and of the last one its beginning.
+    /// Like `Initial`, but the last argument need only be a prefix.
     Partial,
 }
 
@@ -558,21 +559,21 @@ pub enum ArgumentMatch {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
-    /// It waits for the first verdict of what it tracks.
+    /// Waiting for the first results of the tracked objects.
     #[default]
     Init,
-    /// It listens.
+    /// Listening for the master's adverts.
     Backup,
-    /// It has the addresses.
+    /// Holding the addresses.
     Master,
-    /// It cannot have them.
+    /// Unable to hold the addresses.
     Fault,
-    /// It has ended.
+    /// Stopped.
     Stop,
 }
 
 impl State {
-    /// As notify scripts hear it.
+    /// The name passed to notify scripts.
     pub fn word(self) -> &'static str {
         match self {
             State::Init => "INIT",
@@ -584,65 +585,65 @@ impl State {
     }
 }
 
-/// How an instance is.
+/// The status of an instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// Its name.
+    /// The instance's name.
     pub name: String,
-    /// Its sync group.
+    /// The instance's sync group.
     pub group: Option<String>,
-    /// Where it speaks.
+    /// The interface that the instance runs on.
     pub interface: String,
-    /// Its virtual router's.
+    /// The virtual router ID.
     pub id: u8,
-    /// Of its adverts.
+    /// The VRRP version of the adverts.
     pub version: u8,
-    /// Also the excluded ones.
+    /// All addresses, including the excluded addresses.
     pub addresses: Vec<IpAddr>,
-    /// Its state.
+    /// The current state.
     pub state: State,
-    /// For how long it has been in it.
+    /// The time spent in the current state.
     pub since_ms: u64,
-    /// As the file says.
+    /// The configured priority.
     pub priority: u8,
-    /// With the weights of what it tracks.
+    /// The priority after the weights of tracked objects are applied.
     pub effective_priority: u8,
     /// The other router that is master.
     pub master: Option<MasterView>,
-    /// What has happened.
+    /// Event counters.
     pub counters: Counters,
-    /// What is not as it should be.
+    /// Current problems.
     pub problems: Vec<String>,
-    /// Why the addresses are here, or are not.
+    /// Why this host has the addresses, or does not.
     pub why: Vec<String>,
 }
 
-/// A master that is heard.
+/// A master whose adverts are being received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MasterView {
-    /// Where it sends from.
+    /// The source address of its adverts.
     pub address: IpAddr,
-    /// Of its last advert.
+    /// The priority in its last advert.
     pub priority: u8,
-    /// Since then.
+    /// The age of its last advert.
     pub age_ms: u64,
 }
 
-/// What has happened to an instance.
+/// The event counters of an instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
-    /// Adverts that it sent.
+    /// Adverts sent.
     pub sent: u64,
-    /// Adverts that it took.
+    /// Adverts accepted.
     pub received: u64,
-    /// Adverts that it refused, by a word for the reason.
+    /// Adverts rejected, by reason.
     pub refused: BTreeMap<String, u64>,
-    /// How often it became master.
+    /// Transitions to master.
     pub became_master: u64,
-    /// How often it ceased to be, by a word for the reason.
+    /// Transitions out of master, by reason.
     pub released: BTreeMap<String, u64>,
-    /// Rounds of announcements.
+    /// Bursts of announcements.
     pub announced: u64,
-    /// How often somebody else claimed an address while it was master.
+    /// How often another host claimed an address while this instance was master.
     pub second_owners: u64,
 }

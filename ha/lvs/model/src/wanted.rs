@@ -1,73 +1,73 @@
-//! What files want.
+//! The desired state that configuration files describe.
 
 use crate::check::Check;
 use crate::{Server, Service, Timeouts, sync, vrrp};
 
-/// A file, with what it includes.
+/// The contents of a file and its includes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wanted {
-    /// Its services.
+    /// The services.
     pub services: Vec<WantedService>,
-    /// Its virtual routers.
+    /// The virtual routers.
     pub vrrp: vrrp::Setup,
-    /// Who hears of connections.
+    /// The connection sync settings.
     pub sync: Option<sync::Settings>,
-    /// 0: as it is.
+    /// The connection timeouts. A value of 0 leaves that timeout unchanged.
     pub timeouts: Option<Timeouts>,
-    /// It is read again when it has changed.
+    /// Whether the file is reloaded automatically when it changes.
     pub reloads_itself: bool,
-    /// What its author should know, each with its place.
+    /// Notices for the file's author, each with its location.
     pub notices: Vec<String>,
 }
 
-/// A program with its arguments, which is told of a change.
+/// A program and its arguments, such as a notify script.
 #[derive(
     Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
 pub struct Script {
-    /// The program, and its arguments.
+    /// The program and its arguments.
     pub words: Vec<String>,
-    /// As whom it runs; none: as the daemon.
+    /// The user to run as. Defaults to the daemon's user.
     pub user: Option<String>,
-    /// In which group; none: the user's.
+    /// The group to run as. Defaults to the user's group.
     pub group: Option<String>,
-    /// As root it does not run where others could change it.
+    /// Refuse to run the script as root if other users could change it.
     pub is_guarded: bool,
 }
 
-/// A service of a file.
+/// A service defined in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WantedService {
-    /// Itself.
+    /// The service's settings.
     pub service: Service,
     /// `FILE:LINE`
     pub place: String,
-    /// Its servers, in the file's order.
+    /// The servers, in the file's order.
     pub servers: Vec<WantedServer>,
-    /// Takes their place while there is no quorum.
+    /// The sorry server, which replaces the other servers while there is no quorum.
     pub sorry: Option<Server>,
-    /// That one is listed with weight 0 while it is not needed.
+    /// List the sorry server with weight 0 while it is not needed.
     pub lists_sorry: bool,
-    /// What the weights of servers that are up must come to.
+    /// The required sum of the weights of the servers that are up.
     pub quorum: u32,
-    /// By how much more to gain it, and less to lose it.
+    /// How far the sum must exceed the quorum to gain it, or fall short to lose it.
     pub hysteresis: u32,
-    /// Told when it is gained.
+    /// Runs when the quorum is gained.
     pub quorum_up: Option<Script>,
-    /// Told when it is lost.
+    /// Runs when the quorum is lost.
     pub quorum_down: Option<Script>,
     /// `quorum_down` also runs if the service begins without a quorum, as ldirectord's `fallbackcommand` does.
     pub notifies_at_start: bool,
-    /// When the service goes, scripts are told that all is down.
+    /// When the service is removed, run the scripts as if everything had gone down.
     pub omega: bool,
-    /// For how long the weight of a server that has come back grows.
+    /// How long the weight of a recovered server takes to ramp up.
     pub slow_start_ms: u32,
-    /// For how long a server that left the file keeps its connections.
+    /// How long a server that was removed from the file keeps its connections.
     pub drain_ms: u32,
 }
 
 impl WantedService {
-    /// One with no servers, and nothing else said.
+    /// Creates a service with no servers and default settings.
     pub fn new(service: Service, place: String) -> WantedService {
         WantedService {
             service,
@@ -87,25 +87,25 @@ impl WantedService {
     }
 }
 
-/// A server of a file.
+/// A server defined in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WantedServer {
-    /// Itself, when it is up.
+    /// The server's settings while it is up.
     pub server: Server,
-    /// It is up where all of them are.
+    /// The health checks. The server is up if all of them are.
     pub checks: Vec<Check>,
-    /// It counts as down before their first verdict.
+    /// The server counts as down until the checks' first verdict.
     pub alpha: bool,
-    /// While it is down, it is listed with weight 0.
+    /// List the server with weight 0 while it is down.
     pub inhibit: bool,
-    /// Told when it comes up.
+    /// Runs when the server comes up.
     pub notify_up: Option<Script>,
-    /// Told when it goes down.
+    /// Runs when the server goes down.
     pub notify_down: Option<Script>,
 }
 
 impl WantedServer {
-    /// One that is always up.
+    /// Creates a server without checks, which is always up.
     pub fn new(server: Server) -> WantedServer {
         let checks = Vec::new();
         WantedServer { server, checks, alpha: false, inhibit: false, notify_up: None, notify_down: None }

@@ -1,4 +1,4 @@
-//! What the forwarder is given, and what it gives.
+//! The forwarder's inputs and outputs.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -6,32 +6,32 @@ use std::ops::Range;
 use base::Mono;
 use lvs_model::Flows;
 
-/// How a packet came.
+/// How a packet arrived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Arrival {
-    /// The firewall's mark; 0: none.
+    /// The firewall mark, or 0 for none.
     pub mark: u32,
-    /// This machine has sent it.
+    /// Whether this host sent the packet.
     pub is_own: bool,
 }
 
-/// The way to an address.
+/// The route to an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Way {
-    /// What this machine's packets there come from.
+    /// This host's source address on the route.
     pub source: IpAddr,
-    /// The largest packet.
+    /// The route's MTU.
     pub mtu: usize,
-    /// The address is this machine's.
+    /// Whether the address belongs to this host.
     pub is_local: bool,
 }
 
-/// The machine's routes.
+/// The host's routes.
 pub trait Ways {
-    /// None where there is none.
+    /// Looks up the route to `ip`. Returns `None` if there is no route.
     fn to(&mut self, ip: IpAddr) -> Option<Way>;
 
-    /// The same for a packet to a client, which may depend on the virtual address that it is `from`.
+    /// Looks up the route to a client, which may depend on the virtual address that the packet is sent `from`.
     fn back(&mut self, _from: IpAddr, ip: IpAddr) -> Option<Way> {
         self.to(ip)
     }
@@ -43,15 +43,15 @@ pub trait Ways {
 /// Where a packet goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// It is as it came, and goes on as if nobody had looked at it.
+    /// The packet is unchanged, and continues as if it had not been intercepted.
     Pass,
-    /// It is changed for a real server on this machine, and comes in once more.
+    /// The packet was rewritten for a real server on this host, and is reinjected.
     Machine,
-    /// It is sent the way to this address, whatever its header says.
+    /// The packet is sent along the route to this address, regardless of its header.
     To(IpAddr),
 }
 
-/// Packets to be sent, in their order.
+/// Packets to send, in order.
 #[derive(Debug, Default)]
 pub struct Output {
     bytes: Vec<u8>,
@@ -59,17 +59,17 @@ pub struct Output {
 }
 
 impl Output {
-    /// Each of them.
+    /// Iterates over the packets.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (Exit, &[u8])> {
         self.packets.iter().map(|(exit, _, place)| (*exit, &self.bytes[place.clone()]))
     }
 
-    /// For each of them, the source that its route may depend on: replies and errors have one, as with ip_vs.
+    /// For each packet, the source address that its route may depend on. Replies and errors have one, as with ip_vs.
     pub fn sources(&self) -> impl Iterator<Item = Option<IpAddr>> {
         self.packets.iter().map(|(_, source, _)| *source)
     }
 
-    /// Forgets them.
+    /// Discards all packets.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.packets.clear();
@@ -81,44 +81,44 @@ impl Output {
     }
 }
 
-/// What the forwarder works with.
+/// The forwarder's context.
 pub struct Cx<'a> {
-    /// The time.
+    /// The current time.
     pub now: Mono,
     /// The connections.
     pub flows: &'a mut dyn Flows,
     /// The routes.
     pub ways: &'a mut dyn Ways,
-    /// What is to be sent is added here.
+    /// Receives the packets to send.
     pub output: &'a mut Output,
 }
 
-/// What has become of packets; a datagram in fragments counts as one.
+/// Packet counts by outcome. A fragmented datagram counts as one packet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct Counts {
-    /// They went on in their connection, also ICMP errors.
+    /// Forwarded within a connection, including ICMP errors.
     pub forwarded: u64,
-    /// They were the machine's.
+    /// Passed to the host.
     pub passed: u64,
-    /// No server took them.
+    /// Refused because no server accepted them.
     pub refused: u64,
-    /// Their server was removed, or the table full.
+    /// Dropped because their server was removed or the table was full.
     pub dropped: u64,
-    /// They made no sense.
+    /// Dropped as malformed.
     pub malformed: u64,
-    /// No route led on.
+    /// Dropped because there was no route.
     pub unroutable: u64,
-    /// Their TTL was used up.
+    /// Dropped because their TTL expired.
     pub expired: u64,
-    /// They were too large for the way, and not to be cut.
+    /// Dropped because they exceeded the MTU and could not be fragmented.
     pub too_big: u64,
-    /// They were put together from fragments.
+    /// Reassembled from fragments.
     pub reassembled: u64,
-    /// Their fragments overlapped, came too late, or found no room.
+    /// Dropped because their fragments overlapped, timed out or did not fit into the buffer.
     pub incomplete: u64,
-    /// ICMP errors that were made.
+    /// ICMP errors sent.
     pub errors_sent: u64,
-    /// Those that would have been too many.
+    /// ICMP errors suppressed by the rate limit.
     pub errors_withheld: u64,
 }

@@ -1,4 +1,5 @@
-//! Packets made from nothing, with right checksums. Both addresses are of one family, and the whole is below 64 KiB.
+//! Builds packets from scratch, with correct checksums. Both addresses must be of the same family, and the packet must be smaller
+//! than 64 KiB.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -8,29 +9,29 @@ use crate::parse::{DONT_FRAGMENT, number};
 /// An IP header without options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// Where the packet comes from.
+    /// The source address.
     pub source: IpAddr,
-    /// Where it goes.
+    /// The destination address.
     pub destination: IpAddr,
-    /// What follows.
+    /// The protocol of the payload.
     pub protocol: u8,
-    /// Or hop limit.
+    /// The TTL or hop limit.
     pub ttl: u8,
     /// DSCP and ECN.
     pub class: u8,
-    /// IPv4: without DF.
+    /// For IPv4, whether DF is clear.
     pub may_fragment: bool,
-    /// IPv4's.
+    /// The IPv4 identification.
     pub id: u16,
 }
 
 impl Header {
-    /// With a TTL of 64, and DF.
+    /// Creates a header with a TTL of 64 and DF set.
     pub fn new(source: IpAddr, destination: IpAddr, protocol: u8) -> Header {
         Header { source, destination, protocol, ttl: 64, class: 0, may_fragment: false, id: 0 }
     }
 
-    /// The packet that has `payload` behind it.
+    /// Builds a packet from this header and `payload`.
     pub fn packet(&self, payload: &[u8]) -> Vec<u8> {
         let mut packet = Vec::with_capacity(40 + payload.len());
         self.write(payload.len(), &mut packet);
@@ -67,7 +68,7 @@ pub(crate) fn put(bytes: &mut [u8], at: usize, word: u16) {
     bytes[at..at + 2].copy_from_slice(&word.to_be_bytes());
 }
 
-/// Gives the IPv4 header at the beginning of `packet` its checksum; IPv6 has none.
+/// Computes the checksum of the IPv4 header at the start of `packet`. IPv6 has no header checksum.
 pub fn seal(packet: &mut [u8]) {
     if let Some(first @ 0x45..=0x4f) = packet.first().copied()
         && let Some(header) = packet.get_mut(..usize::from(first & 15) * 4)
@@ -78,7 +79,7 @@ pub fn seal(packet: &mut [u8]) {
     }
 }
 
-/// Writes the length of `packet` into its header, and seals that.
+/// Writes the length of `packet` into its header, and recomputes the header checksum.
 pub(crate) fn measure(packet: &mut [u8]) {
     let (at, bytes) = if packet[0] >> 4 == 4 { (2, packet.len()) } else { (4, packet.len() - 40) };
     put(packet, at, bytes as u16);
@@ -94,18 +95,18 @@ pub fn udp(source: SocketAddr, destination: SocketAddr, data: &[u8]) -> Vec<u8> 
     Header::new(source.ip(), destination.ip(), number::UDP).packet(&payload)
 }
 
-/// What a TCP header says beside its ports.
+/// The contents of a TCP segment, apart from its ports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Segment<'a> {
-    /// Of [`lvs_model::TcpFlags`].
+    /// The bits of [`lvs_model::TcpFlags`].
     pub flags: u8,
-    /// Its sequence number.
+    /// The sequence number.
     pub sequence: u32,
-    /// What it acknowledges.
+    /// The acknowledgement number.
     pub acknowledged: u32,
-    /// 40 bytes at most; zeros fill the last word.
+    /// At most 40 bytes. The last word is padded with zeros.
     pub options: &'a [u8],
-    /// What follows.
+    /// The payload.
     pub data: &'a [u8],
 }
 
@@ -123,7 +124,7 @@ pub fn tcp(source: SocketAddr, destination: SocketAddr, segment: &Segment<'_>) -
     Header::new(source.ip(), destination.ip(), number::TCP).packet(&payload)
 }
 
-/// A message of ICMP or ICMPv6 in an IP packet: its type and code, the word behind its checksum, and the rest.
+/// Builds an ICMP or ICMPv6 packet from its type and code, the word after its checksum, and its body.
 pub fn icmp(source: IpAddr, destination: IpAddr, kind: [u8; 2], word: u32, body: &[u8]) -> Vec<u8> {
     let mut payload = [&kind[..], &[0, 0], &word.to_be_bytes(), body].concat();
     let checksum = icmp_sum(source, destination, &payload).checksum();

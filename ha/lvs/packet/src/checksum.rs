@@ -1,4 +1,4 @@
-//! The Internet checksum (RFC 1071), and how it follows a change (RFC 1624).
+//! The Internet checksum (RFC 1071) and its incremental update (RFC 1624).
 
 use std::net::IpAddr;
 
@@ -7,17 +7,17 @@ use std::net::IpAddr;
 pub struct Sum(u64);
 
 impl Sum {
-    /// That of `bytes`.
+    /// The sum of `bytes`.
     pub fn of(bytes: &[u8]) -> Sum {
         Sum::default().bytes(bytes)
     }
 
-    /// That of the pseudo header before so many bytes of `protocol`.
+    /// The sum of the pseudo header for a `protocol` payload of length `bytes`.
     pub fn pseudo(source: IpAddr, destination: IpAddr, protocol: u8, bytes: usize) -> Sum {
         Sum(u64::from(protocol) + bytes as u64).address(source).address(destination)
     }
 
-    /// With `bytes`, which begin at an even offset.
+    /// Adds `bytes`, which must start at an even offset.
     #[must_use]
     pub fn bytes(self, bytes: &[u8]) -> Sum {
         let (words, rest) = bytes.as_chunks::<4>();
@@ -27,13 +27,13 @@ impl Sum {
         Sum(self.0 + words.iter().map(word).sum::<u64>() + word(&last))
     }
 
-    /// With a word.
+    /// Adds a word.
     #[must_use]
     pub fn word(self, word: u16) -> Sum {
         Sum(self.0 + u64::from(word))
     }
 
-    /// With an address.
+    /// Adds an address.
     #[must_use]
     pub fn address(self, ip: IpAddr) -> Sum {
         match ip {
@@ -42,7 +42,7 @@ impl Sum {
         }
     }
 
-    /// In 16 bits.
+    /// The sum folded to 16 bits.
     pub fn folded(self) -> u16 {
         let mut sum = self.0;
         while sum > 0xffff {
@@ -51,18 +51,20 @@ impl Sum {
         sum as u16
     }
 
-    /// What is written into a header whose field was 0. Of bytes with a right checksum it is 0.
+    /// The checksum for a header that was summed with its checksum field at 0. For data that includes a correct checksum, the
+    /// result is 0.
     pub fn checksum(self) -> u16 {
         !self.folded()
     }
 }
 
-/// `checksum` after words with the sum `old` gave way to `new`. A wrong one stays as wrong as it was.
+/// Updates `checksum` after words with the sum `old` were replaced by words with the sum `new`. An incorrect checksum stays
+/// incorrect by the same amount.
 pub fn adjusted(checksum: u16, old: Sum, new: Sum) -> u16 {
     new.word(!checksum).word(!old.folded()).checksum()
 }
 
-/// As UDP writes it: 0 stands for none (RFC 768).
+/// Encodes a checksum for UDP, in which 0 means no checksum (RFC 768).
 pub fn for_udp(checksum: u16) -> u16 {
     if checksum == 0 { 0xffff } else { checksum }
 }

@@ -1,4 +1,4 @@
-//! What becomes of a packet.
+//! Decides what happens to each packet, and forwards it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,14 +13,14 @@ use crate::icmp::{self, Allowance, Complaint, Error, least_mtu};
 use crate::parse::number;
 use crate::{Arrival, Counts, Cx, Exit, Headers, Ip, Way, nat, tunnel};
 
-/// Servers whose tunnel a router has called narrow.
+/// Maximum number of servers for which a router has reported a reduced tunnel MTU.
 const NARROWS_MAX: usize = 4096;
-/// For how long it is believed (RFC 1191 6.3).
+/// How long a reduced MTU is remembered (RFC 1191 6.3).
 const NARROW_FOR: Duration = Duration::from_secs(600);
 /// RFC 791
 const MTU_MIN: usize = 68;
 
-/// A whole datagram, as it came.
+/// A complete datagram, as it arrived.
 struct Datagram<'a> {
     bytes: &'a [u8],
     ip: Ip,
@@ -29,25 +29,26 @@ struct Datagram<'a> {
 }
 
 impl Datagram<'_> {
-    /// Its largest packet.
+    /// The size of the largest packet that the datagram arrived in.
     fn largest(&self) -> usize {
         self.pieces.map_or(self.bytes.len(), |pieces| pieces.largest)
     }
 
-    /// The machine that has sent a UDP datagram may cut it, and would have if it had known the way.
+    /// Whether the datagram may be fragmented. This host may always fragment its own UDP datagrams, and would have done so if it
+    /// had known the route.
     fn may_be_cut(&self) -> bool {
         self.ip.may_fragment || self.arrival.is_own && self.ip.protocol == number::UDP
     }
 }
 
-/// Why a datagram does not go on.
+/// Why a datagram is not forwarded.
 enum Stop {
     Malformed,
     Unroutable,
     Complain(Complaint),
 }
 
-/// The ends that a packet of `found` has when it leaves.
+/// The tuple that a packet of `found` has after forwarding.
 fn leaving(found: &Found) -> Tuple {
     let Course { tuple, destination, forward, local } = found.course;
     match found.direction {
@@ -59,11 +60,11 @@ fn leaving(found: &Found) -> Tuple {
     }
 }
 
-/// Forwards packets as their connections say.
+/// Forwards packets according to their connections.
 pub struct Forwarder {
     reassembly: Reassembly,
     narrows: BTreeMap<IpAddr, (usize, Mono)>,
-    /// A flood of refusals must not keep senders from learning the MTU.
+    /// A separate rate limit, because a flood of refusals must not keep senders from learning the MTU.
     about_size: Allowance,
     about_others: Allowance,
     id: u32,
@@ -73,7 +74,7 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    /// The identifications of its fragments begin at `seed`.
+    /// Creates a forwarder whose fragment identifications start at `seed`.
     pub fn new(seed: u32) -> Forwarder {
         Forwarder {
             reassembly: Reassembly::default(),
@@ -87,23 +88,23 @@ impl Forwarder {
         }
     }
 
-    /// Since it was made.
+    /// The counts since the forwarder was created.
     pub fn counts(&self) -> Counts {
         Counts { incomplete: self.reassembly.given_up, ..self.counts }
     }
 
-    /// What fragments take that wait for the rest of their datagram.
+    /// The memory used by fragments that are waiting for the rest of their datagram.
     pub fn fragment_bytes(&self) -> usize {
         self.reassembly.bytes
     }
 
-    /// Forgets what is too old; now and then.
+    /// Expires old state. Call this periodically.
     pub fn tend(&mut self, now: Mono) {
         self.reassembly.expire(now);
         self.narrows.retain(|_, (_, until)| now < *until);
     }
 
-    /// Takes an IP packet whose checksums are finished.
+    /// Processes an IP packet whose checksums are complete.
     pub fn forward(&mut self, cx: &mut Cx<'_>, packet: &[u8], arrival: Arrival) {
         let Some(ip) = Ip::parse(packet) else {
             self.counts.malformed += 1;
@@ -160,7 +161,7 @@ impl Forwarder {
         datagram.pieces.map_or(self.id, |pieces| pieces.id)
     }
 
-    /// An error goes the way that an answer to the quoted packet would.
+    /// Forwards an ICMP error along the path that a reply to the quoted packet would take.
     fn follow(&mut self, cx: &mut Cx<'_>, datagram: &Datagram<'_>, error: &Error<'_>) {
         let quoted = error.about.tuple(error.quote);
         let Some((quoted, found)) = quoted.and_then(|t| Some((t, cx.flows.find(&t.reversed(), cx.now)?)))
@@ -174,7 +175,8 @@ impl Forwarder {
         self.carry(cx, datagram, &found, |packet, ends, _| {
             let message = &mut packet[ip.header_bytes..];
             nat::translate(&mut message[icmp::HEADER_BYTES..], &error.about, &quoted, &ends.reversed());
-            // The client learns no address behind the director, and a server behind full NAT has no route to any before it.
+            // The client must not learn any address behind the director, and a server behind full NAT has no route to addresses
+            // in front of it.
             let keeps_source = found.direction == Direction::Inbound && found.course.local.is_none();
             let source = if keeps_source { ip.source } else { ends.source.ip() };
             put(message, 2, 0);
@@ -183,7 +185,8 @@ impl Forwarder {
         });
     }
 
-    /// Tells the client of an error about a tunnel's packet (RFC 2003 4, RFC 2473 8); none if it is about something else.
+    /// Relays an error about a tunnel packet to the client (RFC 2003 4, RFC 2473 8). Returns `None` if the error is about
+    /// something else.
     fn relay(&mut self, cx: &mut Cx<'_>, error: &Error<'_>) -> Option<()> {
         let packet = tunnel::inside(&error.about, error.quote)?;
         let (ip, server) = (Ip::quoted(packet)?, error.about.destination);
@@ -196,7 +199,7 @@ impl Forwarder {
         let mut complaint = Complaint::Host;
         if let Some(mtu) = error.mtu {
             let mtu = mtu.max(least_mtu(server));
-            // Nothing was too big where it fits.
+            // Ignore the error if the packet fits the reported MTU.
             if mtu >= error.about.bytes {
                 return Some(());
             }
@@ -213,7 +216,7 @@ impl Forwarder {
         Some(())
     }
 
-    /// Sends a datagram on in its connection. `translate` gives it new ends, and keeps it below an MTU.
+    /// Forwards a datagram within its connection. `translate` rewrites its endpoints, and keeps it within the given MTU.
     fn carry(
         &mut self,
         cx: &mut Cx<'_>,
@@ -224,7 +227,7 @@ impl Forwarder {
         let Datagram { bytes, ip, .. } = *datagram;
         let (ends, is_inbound) = (leaving(found), found.direction == Direction::Inbound);
         let next = if is_inbound { found.course.destination.ip() } else { ends.destination.ip() };
-        // Clients are many: the way to one is asked for only where it may matter.
+        // There are many clients, so the route to a client is looked up only if it may matter.
         let way = if is_inbound {
             cx.ways.to(next)
         } else if datagram.largest() > least_mtu(next) {
@@ -271,7 +274,7 @@ impl Forwarder {
         }
     }
 
-    /// `packet` is the datagram after its translation.
+    /// Sends `packet`, which is the datagram after translation.
     fn send(
         &mut self,
         cx: &mut Cx<'_>,
@@ -285,7 +288,7 @@ impl Forwarder {
         let largest = datagram.pieces.map_or(packet.len(), |pieces| pieces.largest);
         let source = (!is_inbound).then(|| found.course.tuple.destination.ip());
         if way.is_local {
-            // No interface takes a packet from the machine's own address, or to a loopback address.
+            // No interface accepts a packet from the host's own address, or to a loopback address.
             let comes_in = is_inbound && found.course.local.is_none() && !next.is_loopback();
             let exit = if comes_in { Exit::Machine } else { Exit::To(next) };
             return cut(packet, largest, id, &mut |piece| cx.output.push(exit, source, piece))
@@ -294,7 +297,7 @@ impl Forwarder {
         if is_inbound && leaving(found).source.ip().is_loopback() {
             return Err(Stop::Unroutable);
         }
-        // A server on this machine is no hop away from it.
+        // A reply from a server on this host does not count as a hop.
         let hops = u8::from(is_inbound || !datagram.arrival.is_own);
         if ip.ttl <= hops {
             return Err(Stop::Complain(Complaint::Expired));
@@ -345,8 +348,8 @@ impl Forwarder {
     }
 }
 
-/// The largest packet of `client` that a tunnel takes. Where that is less than its family asks of a link, the outer packet is cut
-/// (RFC 2473 7.1).
+/// The largest packet from `client` that fits into a tunnel. If that is below the minimum MTU of the client's address family, the
+/// outer packet is fragmented instead (RFC 2473 7.1).
 fn room_inside(mtu: usize, tunnel: Tunnel, server: IpAddr, client: IpAddr) -> usize {
     let least = if client.is_ipv4() { MTU_MIN } else { least_mtu(client) };
     mtu.saturating_sub(tunnel::tunnel_bytes(tunnel, server)).max(least)

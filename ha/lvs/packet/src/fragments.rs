@@ -1,4 +1,4 @@
-//! Datagrams are put together from their fragments, and cut again (RFC 791, RFC 8200 4.5).
+//! Reassembles and fragments datagrams (RFC 791, RFC 8200 4.5).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,19 +10,19 @@ use crate::build::{measure, put};
 use crate::parse::{DONT_FRAGMENT, MORE_FRAGMENTS, number, u16_at};
 use crate::{Arrival, Fragment, Ip};
 
-/// What fragments may take while they wait; the oldest datagrams give way.
+/// The memory limit for fragments awaiting reassembly. The oldest datagrams are evicted.
 pub const FRAGMENT_BYTES_MAX: usize = 4 << 20;
-/// For how long they wait.
+/// The reassembly timeout.
 pub const FRAGMENT_WAIT: Duration = Duration::from_secs(30);
-/// Of one datagram.
+/// Maximum number of fragments per datagram.
 const FRAGMENTS_MAX: usize = 256;
-/// What a fragment is taken to cost beside its bytes.
+/// The assumed overhead per fragment, in addition to its data.
 const KEEPING_BYTES: usize = 512;
 
-/// Source, destination, IPv4's protocol, identification, and whether this machine has sent it.
+/// Source, destination, IPv4 protocol, identification, and whether this host sent the datagram.
 type Key = (IpAddr, IpAddr, u8, u32, bool);
 
-/// What a datagram remembers of its fragments.
+/// What is remembered about a reassembled datagram's fragments.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pieces {
     pub(crate) largest: usize,
@@ -31,7 +31,7 @@ pub(crate) struct Pieces {
 
 struct Partial {
     age: u64,
-    /// The first fragment's header, as the datagram's.
+    /// The first fragment's header, converted into the whole datagram's header.
     head: Option<(Vec<u8>, Arrival)>,
     pieces: BTreeMap<usize, Vec<u8>>,
     have: usize,
@@ -41,7 +41,7 @@ struct Partial {
 }
 
 impl Partial {
-    /// None where it contradicts the others: an overlap ends the datagram (RFC 5722).
+    /// Adds a fragment. Returns `None` if it conflicts with the others, because an overlap discards the datagram (RFC 5722).
     fn add(&mut self, packet: &[u8], ip: &Ip, fragment: Fragment, arrival: Arrival) -> Option<()> {
         let (data, offset) = (ip.payload(packet), fragment.offset);
         let end = offset + data.len();
@@ -77,7 +77,7 @@ impl Partial {
     }
 }
 
-/// Datagrams that are not yet whole.
+/// Incomplete datagrams.
 #[derive(Default)]
 pub(crate) struct Reassembly {
     partials: BTreeMap<Key, Partial>,
@@ -88,7 +88,7 @@ pub(crate) struct Reassembly {
 }
 
 impl Reassembly {
-    /// The datagram, if this was the fragment that it lacked; it has come as its first one did.
+    /// Adds a fragment, and returns the datagram if it is now complete. The datagram has the `Arrival` of its first fragment.
     pub(crate) fn add(
         &mut self,
         packet: &[u8],
@@ -148,7 +148,7 @@ impl Reassembly {
     }
 }
 
-/// An IPv4 header for fragments after the first: with those options only that are to be copied.
+/// Builds the IPv4 header for the fragments after the first, with only the options that must be copied.
 fn later_header(header: &[u8]) -> Vec<u8> {
     let (mut later, mut at) = (header.to_vec(), 20);
     while let Some(&kind @ 1..) = header.get(at) {
@@ -162,8 +162,11 @@ fn later_header(header: &[u8]) -> Vec<u8> {
     later
 }
 
-/// Gives `each` the whole `packet`, or fragments of `limit` bytes at most; none if its headers leave no room. `id` is IPv6's, and
-/// IPv4's where it has 0: a raw socket would give each fragment another one for that.
+/// Passes the whole `packet`, or fragments of at most `limit` bytes, to `each`. Returns `None` if the headers leave no space for
+/// data.
+///
+/// `id` is the identification for IPv6. It is also used for IPv4 if the packet's identification is 0, because a raw socket would
+/// then give each fragment a different value.
 pub(crate) fn cut(packet: &[u8], limit: usize, id: u32, each: &mut dyn FnMut(&[u8])) -> Option<()> {
     if packet.len() <= limit {
         each(packet);

@@ -1,4 +1,4 @@
-//! For tests/fuzz: packets of anybody, in connections of every kind.
+//! The entry point for tests/fuzz: arbitrary packets, in connections of every kind.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -28,7 +28,7 @@ fn host(is_v4: bool, last: u8) -> IpAddr {
     }
 }
 
-/// Says what the bits of a byte say.
+/// A mock whose answers are determined by the bits of one byte.
 struct Oracle(u8);
 
 impl Flows for Oracle {
@@ -56,7 +56,7 @@ impl Ways for Oracle {
     }
 }
 
-/// Chance finds no lengths and checksums.
+/// Fixes the lengths and checksums, which random input would not get right.
 fn mend(packet: &mut [u8]) {
     if packet.len() < 40 {
         return;
@@ -70,7 +70,7 @@ fn mend(packet: &mut [u8]) {
     }
 }
 
-/// `bytes` are packets, each behind two bytes of choices and its length.
+/// `bytes` is a sequence of packets, each preceded by two bytes of choices and its length.
 pub fn fuzz(mut bytes: &[u8]) {
     let (mut forwarder, mut output, mut now) = (Forwarder::new(0), Output::default(), Mono::ZERO);
     while let Some((&[flows, ways, high, low], rest)) = bytes.split_first_chunk() {

@@ -1,4 +1,4 @@
-//! Errors of ICMP and ICMPv6 (RFC 792, RFC 4443): how they are read, when they may be made, and how many.
+//! Parses, generates and rate-limits ICMP and ICMPv6 errors (RFC 792, RFC 4443).
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,19 +9,19 @@ use crate::Ip;
 use crate::build::{self, icmp_sum};
 use crate::parse::number;
 
-/// What an error begins with.
+/// The size of an error's header.
 pub(crate) const HEADER_BYTES: usize = 8;
-/// Errors of a kind that are made at once.
+/// The maximum burst of errors of one kind.
 pub const ERRORS_MAX: u32 = 50;
-/// One more after so long.
+/// After a burst, one more error is allowed per this interval.
 const ERROR_PAUSE: Duration = Duration::from_millis(1);
 
-/// What every link carries (RFC 8200 5), or every host takes (RFC 791).
+/// The packet size that every IPv6 link carries (RFC 8200 5), or every IPv4 host accepts (RFC 791).
 pub(crate) fn least_mtu(ip: IpAddr) -> usize {
     if ip.is_ipv4() { 576 } else { 1280 }
 }
 
-/// What an error says.
+/// The kind of error to report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Complaint {
     Port,
@@ -39,15 +39,15 @@ fn is_error(ip: &Ip, packet: &[u8]) -> bool {
 
 /// An error that was received.
 pub(crate) struct Error<'a> {
-    /// It says that the way takes no more.
+    /// The MTU, if the error reports that a packet was too big.
     pub(crate) mtu: Option<usize>,
-    /// The beginning of the packet that it is about.
+    /// The start of the packet that caused the error.
     pub(crate) quote: &'a [u8],
     pub(crate) about: Ip,
 }
 
 impl Error<'_> {
-    /// None unless it is intact, and goes to the sender of what it quotes.
+    /// Returns `None` unless the error is intact and addressed to the sender of the quoted packet.
     pub(crate) fn parse<'a>(ip: &Ip, packet: &'a [u8]) -> Option<Error<'a>> {
         let message = ip.payload(packet);
         if !is_error(ip, packet) || icmp_sum(ip.source, ip.destination, message).checksum() != 0 {
@@ -68,13 +68,13 @@ fn is_single(ip: IpAddr) -> bool {
     !ip.is_multicast() && !ip.is_unspecified() && !matches!(ip, IpAddr::V4(ip) if ip.is_broadcast())
 }
 
-/// RFC 1122 3.2.2, RFC 4443 2.4
+/// Whether an error may be sent about this packet (RFC 1122 3.2.2, RFC 4443 2.4).
 pub(crate) fn may_complain(ip: &Ip, packet: &[u8]) -> bool {
     let is_first = ip.fragment.is_none_or(|fragment| fragment.offset == 0);
     is_first && is_single(ip.source) && is_single(ip.destination) && !is_error(ip, packet)
 }
 
-/// The error for the sender of `packet`, `from` an address of its family.
+/// Builds the error for the sender of `packet`. `from` must be of the same address family.
 pub(crate) fn make(from: IpAddr, complaint: Complaint, ip: &Ip, packet: &[u8]) -> Vec<u8> {
     let (v4, v6, word) = match complaint {
         Complaint::Port => ([3, 3], [1, 4], 0),
@@ -87,10 +87,10 @@ pub(crate) fn make(from: IpAddr, complaint: Complaint, ip: &Ip, packet: &[u8]) -
     build::icmp(from, ip.source, kind, word, &packet[..bytes])
 }
 
-/// How many errors may be made.
+/// A rate limiter for errors.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Allowance {
-    /// From then on it is whole again.
+    /// The time at which the full burst is available again.
     spent_until: Mono,
 }
 

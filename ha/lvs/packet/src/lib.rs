@@ -1,11 +1,12 @@
-//! Packets: what they say, and how they are changed on their way.
+//! Parses packets and rewrites them for forwarding.
 //!
 //! ```text
 //!   packet ─▶ fragments are put together ─▶ Flows ─▶ NAT, client's address ─▶ TTL, MTU ─▶ cut ─▶ tunnel ─▶ Output
 //!                   └─ an ICMP error: the connection of what it quotes ─┘        └─ an ICMP error for the sender
 //! ```
 //!
-//! As with ip_vs the director is one hop in every way to forward, and a datagram leaves in fragments no larger than it came in.
+//! As with ip_vs, the director counts as one hop for every forwarding method, and a datagram leaves in fragments no larger than
+//! those it arrived in.
 
 mod api;
 pub mod build;

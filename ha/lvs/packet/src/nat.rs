@@ -1,4 +1,5 @@
-//! Addresses and ports are changed, and the client's are told to the server. Checksums follow the change and are never made anew.
+//! Rewrites addresses and ports, and passes the client's address and port to the server. Checksums are updated incrementally and
+//! never recomputed.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,14 +10,14 @@ use crate::checksum::{Sum, adjusted, for_udp};
 use crate::parse::u16_at;
 use crate::{Headers, Ip};
 
-/// The TCP option that has the client's port and address, as DPVS writes it and the module toa reads it.
+/// The TCP option that carries the client's port and address, as DPVS writes it and the toa module reads it.
 pub const CLIENT_OPTION: u8 = 254;
 const NO_OPTION: u8 = 1;
 const TCP_BYTES: usize = 20;
 const TCP_BYTES_MAX: usize = 60;
 const TCP_CHECKSUM: usize = 16;
 
-/// Writes both addresses, which are of the packet's family.
+/// Writes both addresses, which must be of the packet's address family.
 pub(crate) fn address(packet: &mut [u8], source: IpAddr, destination: IpAddr) {
     match (source, destination) {
         (IpAddr::V4(a), IpAddr::V4(b)) => {
@@ -30,7 +31,7 @@ pub(crate) fn address(packet: &mut [u8], source: IpAddr, destination: IpAddr) {
     seal(packet);
 }
 
-/// Gives the packet with the ends `old` the ends `new`. It may end after its ports, as in an ICMP error.
+/// Rewrites a packet's endpoints from `old` to `new`. The packet may be truncated after its ports, as in an ICMP error.
 pub(crate) fn translate(packet: &mut [u8], ip: &Ip, old: &Tuple, new: &Tuple) {
     address(packet, new.source.ip(), new.destination.ip());
     let header = &mut packet[ip.header_bytes..];
@@ -49,7 +50,7 @@ pub(crate) fn translate(packet: &mut [u8], ip: &Ip, old: &Tuple, new: &Tuple) {
     }
 }
 
-/// What the client has said in that option itself is nothing.
+/// Blanks the client address option if the client sent it itself.
 fn blank(options: &mut [u8]) {
     let mut at = 0;
     while let Some(&kind @ 1..) = options.get(at) {
@@ -59,14 +60,15 @@ fn blank(options: &mut [u8]) {
         match end {
             Some(end) if kind == CLIENT_OPTION => options[at..end].fill(NO_OPTION),
             Some(_) => {}
-            // Whoever reads on behind a broken option finds nothing.
+            // Clear everything from a malformed option onwards, so that a lenient parser finds nothing there.
             None => options[at..].fill(0),
         }
         at = end.unwrap_or(options.len());
     }
 }
 
-/// Takes the client's own option out of a TCP segment, and puts ours in where there is a `client`, and room below `limit`.
+/// Removes any client address option that the client sent from a TCP segment. Inserts ours if `client` is given and the packet
+/// stays within `limit`.
 pub(crate) fn tell_client(packet: &mut Vec<u8>, headers: &Headers, client: Option<SocketAddr>, limit: usize) {
     let (at, mut end) = (headers.ip.header_bytes, headers.data_at);
     let sum = |packet: &[u8], end| Sum::of(&packet[at..end]).word((packet.len() - at) as u16);

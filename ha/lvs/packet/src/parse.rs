@@ -1,4 +1,4 @@
-//! What the headers of a packet say.
+//! Parses packet headers.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,7 +6,7 @@ use lvs_model::{Protocol, TcpFlags, Tuple};
 
 use crate::checksum::Sum;
 
-/// What IP headers say follows them.
+/// IP protocol numbers.
 pub mod number {
     /// RFC 8200 4.3
     pub const HOP_BY_HOP: u8 = 0;
@@ -49,47 +49,47 @@ where
 /// An IPv4 header with its options, or an IPv6 header with its extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ip {
-    /// Where the packet comes from.
+    /// The source address.
     pub source: IpAddr,
-    /// Where it goes.
+    /// The destination address.
     pub destination: IpAddr,
-    /// What follows.
+    /// The protocol of the payload.
     pub protocol: u8,
-    /// Where that begins.
+    /// The offset of the payload.
     pub header_bytes: usize,
-    /// Of the packet, as the header says.
+    /// The packet's length according to the header.
     pub bytes: usize,
-    /// Or hop limit.
+    /// The TTL or hop limit.
     pub ttl: u8,
     /// DSCP and ECN.
     pub class: u8,
-    /// Routers may cut it: IPv4 without DF.
+    /// Whether routers may fragment the packet, that is, IPv4 without DF.
     pub may_fragment: bool,
-    /// Its place, if it is a fragment.
+    /// The position in the datagram, if the packet is a fragment.
     pub fragment: Option<Fragment>,
-    /// IPv6: where a fragment header is or would be, and the byte that names it.
+    /// For IPv6: the offset at which a fragment header is or would be, and the offset of the next-header byte that refers to it.
     pub(crate) cut: (usize, usize),
 }
 
 /// Which part of a datagram a packet is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fragment {
-    /// The datagram's.
+    /// The datagram's identification.
     pub id: u32,
-    /// In bytes.
+    /// The offset in bytes.
     pub offset: usize,
-    /// It is not the last one.
+    /// Whether more fragments follow.
     pub has_more: bool,
 }
 
 impl Ip {
-    /// That of a packet which is all there, and whose header has the right checksum. Bytes may follow it.
+    /// Parses the header of a complete packet whose header checksum is correct. Trailing bytes are allowed.
     pub fn parse(packet: &[u8]) -> Option<Ip> {
         let ip = Ip::quoted(packet).filter(|ip| ip.bytes <= packet.len())?;
         (ip.source.is_ipv6() || Sum::of(&packet[..ip.header_bytes]).checksum() == 0).then_some(ip)
     }
 
-    /// That of the beginning of a packet, as an ICMP error has it.
+    /// Parses the header of a possibly truncated packet, as quoted in an ICMP error.
     pub fn quoted(packet: &[u8]) -> Option<Ip> {
         let ip = match packet.first()? >> 4 {
             4 => Ip::v4(packet)?,
@@ -136,7 +136,8 @@ impl Ip {
             let at = ip.header_bytes;
             let extension = || packet.get(at..)?.first_chunk::<8>();
             match ip.protocol {
-                // With segments left the packet is not yet where it goes, and its checksum is for another address.
+                // With segments left, the packet has not reached its final destination, and its checksum covers a different
+                // address.
                 number::ROUTING if extension()?[3] != 0 => return Some(ip),
                 number::HOP_BY_HOP | number::ROUTING | number::DESTINATION_OPTIONS => {
                     ip.header_bytes += 8 + usize::from(extension()?[1]) * 8;
@@ -157,12 +158,12 @@ impl Ip {
         }
     }
 
-    /// What follows the header in `packet`, as far as that goes.
+    /// The payload of `packet`, as far as it is present.
     pub fn payload<'a>(&self, packet: &'a [u8]) -> &'a [u8] {
         packet.get(self.header_bytes..self.bytes.min(packet.len())).unwrap_or_default()
     }
 
-    /// The ends of `packet`, if it is TCP or UDP and has its ports.
+    /// The tuple of `packet`, if it is TCP or UDP and includes its ports.
     pub fn tuple(&self, packet: &[u8]) -> Option<Tuple> {
         let protocol = Protocol::of(self.protocol).filter(|_| self.fragment.is_none_or(|f| f.offset == 0))?;
         let payload = self.payload(packet);
@@ -171,21 +172,21 @@ impl Ip {
     }
 }
 
-/// The headers of a whole packet of TCP or UDP.
+/// The headers of a complete TCP or UDP packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Headers {
-    /// The first one.
+    /// The IP header.
     pub ip: Ip,
-    /// Its ends.
+    /// The protocol and endpoints.
     pub tuple: Tuple,
-    /// None for UDP.
+    /// The TCP flags. Empty for UDP.
     pub flags: TcpFlags,
-    /// Where its data begin.
+    /// The offset of the data.
     pub data_at: usize,
 }
 
 impl Headers {
-    /// None for anything else, also for a fragment. The checksum of TCP or UDP is not looked at.
+    /// Returns `None` for other protocols and for fragments. The TCP or UDP checksum is not verified.
     pub fn parse(packet: &[u8]) -> Option<Headers> {
         Headers::behind(Ip::parse(packet)?, packet)
     }
@@ -202,7 +203,7 @@ impl Headers {
         (ip.fragment.is_none() && bytes <= payload.len()).then_some(headers)
     }
 
-    /// Whether the checksum of TCP or UDP is right, or UDP over IPv4 has none.
+    /// Whether the TCP or UDP checksum is correct, or is omitted in UDP over IPv4.
     pub fn is_intact(&self, packet: &[u8]) -> bool {
         let (ip, payload) = (&self.ip, self.ip.payload(packet));
         if ip.protocol == number::UDP && u16_at(payload, 6) == Some(0) {

@@ -1,4 +1,4 @@
-//! What is put around a packet for its way to a real server.
+//! Encapsulates packets for tunnels to real servers.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use crate::parse::{number, u16_at};
 
 const GRE_HAS_CHECKSUM: u8 = 0x80;
 
-/// What stands between the two IP headers.
+/// The number of bytes between the two IP headers.
 fn between(tunnel: Tunnel) -> usize {
     match tunnel {
         Tunnel::Ipip => 0,
@@ -21,18 +21,20 @@ fn between(tunnel: Tunnel) -> usize {
     }
 }
 
-/// By how much a packet to `server` grows.
+/// The encapsulation overhead for a packet to `server`.
 pub fn tunnel_bytes(tunnel: Tunnel, server: IpAddr) -> usize {
     between(tunnel) + if server.is_ipv4() { 20 } else { 40 }
 }
 
-/// The same for all packets of a connection, so that routers keep them on one path, and the server on one processor.
+/// The source port is the same for all packets of a connection, so that routers keep them on one path and the server keeps them
+/// on one processor.
 fn source_port(tuple: &Tuple) -> u16 {
     let sum = Sum::default().address(tuple.source.ip()).word(tuple.source.port());
     0xc000 | sum.word(tuple.destination.port()).folded().wrapping_mul(40503) >> 2
 }
 
-/// Puts `inner`, a packet of the connection `tuple`, behind `outer` into `to`. The protocol of `outer` does not count.
+/// Writes `outer`, the tunnel header and `inner`, a packet of the connection `tuple`, to `to`. The protocol in `outer` is
+/// ignored.
 pub(crate) fn wrap(tunnel: Tunnel, outer: Header, tuple: &Tuple, inner: &[u8], to: &mut Vec<u8>) {
     let (kind, ether_type) =
         if tuple.source.is_ipv4() { (number::IPV4, 0x0800) } else { (number::IPV6, 0x86dd) };
@@ -41,7 +43,7 @@ pub(crate) fn wrap(tunnel: Tunnel, outer: Header, tuple: &Tuple, inner: &[u8], t
         Tunnel::Gre { .. } => number::GRE,
         Tunnel::Gue { .. } => number::UDP,
     };
-    // RFC 3168 9.1.1: congestion that was met before is not told twice.
+    // Per RFC 3168 9.1.1, an earlier congestion mark is not copied to the outer header.
     let class = if outer.class & 3 == 3 { outer.class & !1 } else { outer.class };
     let bytes = between(tunnel) + inner.len();
     to.clear();
@@ -64,7 +66,7 @@ pub(crate) fn wrap(tunnel: Tunnel, outer: Header, tuple: &Tuple, inner: &[u8], t
             put(payload, 2, port);
             put(payload, 4, bytes as u16);
             payload[9] = kind;
-            // The inner checksum is finished: nothing is left for the remote end to do.
+            // The inner checksum is already complete, so nothing is left for the remote end to do.
             if checksum != TunnelChecksum::None {
                 let sum = Sum::pseudo(outer.source, outer.destination, protocol, bytes).bytes(payload);
                 put(payload, 6, for_udp(sum.checksum()));
@@ -73,7 +75,7 @@ pub(crate) fn wrap(tunnel: Tunnel, outer: Header, tuple: &Tuple, inner: &[u8], t
     }
 }
 
-/// What `packet` has inside, if it looks like one of [`wrap`]'s. It may be cut short.
+/// Returns the inner packet, if `packet` looks like the output of [`wrap`]. The packet may be truncated.
 pub(crate) fn inside<'a>(ip: &Ip, packet: &'a [u8]) -> Option<&'a [u8]> {
     let payload = ip.payload(packet);
     let at = match ip.protocol {
