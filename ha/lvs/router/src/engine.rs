@@ -1,4 +1,4 @@
-//! The thread: it tells the machine what has happened, and does what that wants.
+//! The VRRP thread. It feeds events to the state machine and performs the resulting actions.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,11 +18,11 @@ use crate::shared::Shared;
 use crate::trackers::Trackers;
 use crate::wire::{Arrival, Wire};
 
-/// A quarter of the shortest lease.
+/// The interval between renewals of the address leases: a quarter of the shortest lease.
 const RENEWAL: Duration = Duration::from_millis(750);
-/// Views are made, and `may_take` is asked, at least so often.
+/// The maximum interval between updates of the views and calls to `may_take`.
 const GLANCE: Duration = Duration::from_millis(100);
-/// For notify scripts at the end.
+/// How long to wait for notify scripts at shutdown.
 const FAREWELL: Duration = Duration::from_secs(3);
 
 pub struct Engine {
@@ -35,7 +35,7 @@ pub struct Engine {
     events: Events,
     trackers: Trackers,
     notifier: Notifier,
-    /// Those whose addresses are on the machine.
+    /// The instances whose addresses are configured on the host.
     masters: Vec<String>,
     renew_at: Mono,
     show_at: Mono,
@@ -68,7 +68,7 @@ impl Engine {
         });
         loop {
             let in_flight = probe.begin();
-            // Nothing to read is no fault.
+            // It is not an error if there is nothing to read.
             let _ = rustix::io::read(&self.shared.bell, &mut [0u8; 8]);
             let orders = std::mem::take(&mut *lock(&self.shared.orders));
             let setup = if orders.ends { Some(self.only_statics()) } else { orders.setup };
@@ -85,13 +85,13 @@ impl Engine {
         }
     }
 
-    /// They outlast the daemon: an upgrade must not take the machine off its network.
+    /// Static addresses and routes outlive the daemon, because an upgrade must not take the host off its network.
     fn only_statics(&self) -> Setup {
         let Setup { static_addresses, static_routes, .. } = self.setup.clone();
         Setup { static_addresses, static_routes, ..Setup::default() }
     }
 
-    /// Says whether it was taken.
+    /// Applies `setup`, and returns whether it was accepted.
     fn set(&mut self, setup: Setup) -> bool {
         if let Err(why) = setup.check() {
             tracing::error!("vrrp: nothing is changed: {why}");
@@ -110,12 +110,12 @@ impl Engine {
         let sockets = self.wire.sockets().chain([&self.shared.bell]).chain(events);
         let mut watched: Vec<PollFd> = sockets.map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
         let limit = Timespec { tv_sec: 0, tv_nsec: deadline.since(now()).min(GLANCE).subsec_nanos().into() };
-        // An interrupted wait is only a short one.
+        // An interrupted wait merely ends early.
         let _ = poll(&mut watched, Some(&limit).filter(|_| !is_idle));
     }
 
     fn turn(&mut self, is_new: bool) -> Mono {
-        // Taken first: what had arrived by then is heard before a timer counts as run out.
+        // Read the clock first, so that every packet that had arrived by then is processed before a timer counts as expired.
         let now = now();
         let renews = is_new || now >= self.renew_at;
         let looks = self.events.take() || renews;
@@ -149,7 +149,7 @@ impl Engine {
         deadline
     }
 
-    /// An instance that cannot hear the others must not be master.
+    /// Opens the sockets and joins the groups. An instance that cannot receive the other routers' adverts must not be master.
     fn listen(&mut self, now: Mono) {
         let mut groups = BTreeSet::new();
         for instance in &self.setup.instances {
@@ -193,7 +193,8 @@ impl Engine {
         !self.machine.masters().map(|instance| &instance.name).eq(&self.masters)
     }
 
-    /// Ends, since each further round has fewer masters.
+    /// Reconciles the host's addresses with the current masters. The loop terminates because each further iteration has fewer
+    /// masters.
     fn put_right(&mut self, renews: bool, now: Mono) {
         loop {
             self.masters = self.machine.masters().map(|instance| instance.name.clone()).collect();
@@ -216,7 +217,7 @@ impl Engine {
     fn send(&self, name: &str, packet: &Packet) -> io::Result<()> {
         let from_macvlan = |one: &&Instance| !one.vmac_xmit_base && one.peers.is_empty();
         let macvlan = self.instance(name).filter(from_macvlan).and_then(|one| one.vmac.as_ref());
-        // The last advert leaves when the macvlan is gone.
+        // The last advert is sent after the macvlan has been removed.
         let link = macvlan.and_then(|name| self.holder.link(name).ok());
         match link.or(self.holder.link(&packet.interface).ok()).filter(|link| link.carries) {
             Some(link) => self.wire.send(link.index, packet),

@@ -1,4 +1,4 @@
-//! Keeps the addresses, routes and macvlans of masters on the machine, and those of others off it.
+//! Keeps the addresses, routes and macvlans of master instances on the host, and those of other instances off it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -8,7 +8,7 @@ use lvs_model::vrrp::{Address, Instance, OWNER, Route, Setup};
 
 use crate::requests::Requests;
 
-/// What a master has. They are made in this order, and removed in the other.
+/// A kernel object that a master holds. Objects are created in this order and removed in reverse order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Thing {
     Macvlan {
@@ -16,24 +16,24 @@ enum Thing {
         below: String,
         mac: [u8; 6],
     },
-    /// An owner's may be the interface's own: that is neither leased nor removed.
+    /// An address owner's address may be the interface's own. Such an address is neither leased nor removed.
     Address {
         link: String,
         address: Address,
         is_owners: bool,
     },
-    /// Gateways are reached by the others.
+    /// Routes with a gateway sort last, because the gateway is reached through the other routes.
     Route {
         has_gateway: bool,
         route: Route,
     },
 }
 
-/// What could not be done for an instance.
+/// An operation that failed for an instance.
 pub struct Failure {
     pub instance: String,
     pub why: String,
-    /// It cannot be master so.
+    /// The failure prevents the instance from being master.
     pub is_fault: bool,
 }
 
@@ -43,11 +43,11 @@ pub struct Holder {
     announcer: Announcer,
     links: Vec<Link>,
     addresses: Vec<interfaces::Address>,
-    /// Of all instances.
+    /// The objects of all instances.
     known: BTreeSet<Thing>,
-    /// What may be on the machine: whose it is, and whether this daemon has put it there.
+    /// The objects that may exist on the host, each with its instance and whether this daemon created it.
     held: BTreeMap<Thing, (String, bool)>,
-    /// What belongs to no instance, and whether a failure to add it has been said.
+    /// The objects that belong to no instance, each with whether a failure to add it has been logged.
     statics: BTreeMap<Thing, bool>,
 }
 
@@ -99,7 +99,7 @@ impl Holder {
         })
     }
 
-    /// What is new among them may have been left by an earlier daemon.
+    /// Sets the instances. Any object that is new to this daemon may have been left on the host by an earlier daemon.
     pub fn set(&mut self, instances: &[Instance]) {
         let before = std::mem::take(&mut self.known);
         for instance in instances {
@@ -112,7 +112,7 @@ impl Holder {
         }
     }
 
-    /// Adds the static addresses and routes that are missing, and removes those that have left the setup.
+    /// Adds the static addresses and routes that are missing, and removes those that are no longer configured.
     pub fn keep_statics(&mut self, setup: &Setup) {
         let addresses = setup.static_addresses.iter().filter_map(|one| {
             Some(Thing::Address { link: one.interface.clone()?, address: one.clone(), is_owners: false })
@@ -145,7 +145,7 @@ impl Holder {
         }
     }
 
-    /// Asks the kernel how things are.
+    /// Reads the current links and addresses from the kernel.
     pub fn look(&mut self) -> io::Result<()> {
         (self.links, self.addresses) = (self.kernel.links()?, self.kernel.addresses()?);
         Ok(())
@@ -160,7 +160,7 @@ impl Holder {
         found.ok_or_else(|| io::Error::other(format!("there is no interface {name}")))
     }
 
-    /// As the machine of the routers wants them.
+    /// The links, in the form that the VRRP state machine needs.
     pub fn facts(&self) -> BTreeMap<String, lvs_vrrp::Link> {
         let fact = |link: &Link| lvs_vrrp::Link {
             is_up: link.carries,
@@ -170,7 +170,8 @@ impl Holder {
         self.links.iter().map(|link| (link.name.clone(), fact(link))).collect()
     }
 
-    /// Removes what is not of `masters`, and adds what they lack. With `renews`, leases begin anew and routes are seen to.
+    /// Removes the objects that do not belong to `masters`, and adds those that are missing. With `renews`, it also renews the
+    /// leases and restores the routes.
     pub fn put_right<'a>(
         &mut self,
         masters: impl Iterator<Item = &'a Instance>,
@@ -199,14 +200,14 @@ impl Holder {
                 }
             }
         }
-        // An address takes the others of its network along, and routes.
+        // Removing an address can also remove other addresses in its subnet, and routes.
         let renews = renews || !unwanted.is_empty();
         for (thing, instance) in wanted {
             let was_ours = self.held.get(&thing).is_some_and(|(_, is_ours)| *is_ours);
             if let Err(e) = self.put(&thing, instance, was_ours, renews) {
                 let (why, is_fault) =
                     (format!("{thing} cannot be added: {e}"), !matches!(thing, Thing::Route { .. }));
-                // A link that has just gone is a fault of its own, which is over as soon as it is back.
+                // A link that has just disappeared is a separate fault, which clears as soon as the link returns.
                 let is_gone = matches!(e.raw_os_error(), Some(libc::ENODEV | libc::ENETDOWN));
                 failures.push(Failure {
                     instance: instance.name.clone(),
@@ -223,7 +224,7 @@ impl Holder {
         route.interface.as_ref().map(|name| self.link(name).map(|link| link.index)).transpose()
     }
 
-    /// Says whether it is known to have been there.
+    /// Removes an object, and returns whether it is known to have existed.
     fn remove(&mut self, thing: &Thing) -> io::Result<bool> {
         match thing {
             Thing::Route { route, .. } => match self.route_link(route) {
@@ -282,7 +283,7 @@ impl Holder {
                 self.lease(link.index, address, is_there, lvs_vrrp::lease(instance).as_secs() as u32)?;
                 if was_ours && !is_there {
                     tracing::warn!("vrrp: {}: {thing} was gone, and is put back", instance.name);
-                    // What keeps this from being sent is said of the next announcement.
+                    // If this send fails, the next announcement reports the error.
                     let _ = self.announcer.send(&link, address.ip);
                 }
                 Ok(())
@@ -304,7 +305,7 @@ impl Holder {
         if !is_there && ip.is_ipv4() && scope != 0 {
             self.requests.add_scoped(&one, scope, lease_s)?;
         }
-        // The machine's own connections must not begin from an address that moves.
+        // The host's own connections must not use an address that can move as their source.
         let is_deprecated = address.is_deprecated || (prefix == 128 && lease_s != FOREVER);
         self.kernel.put(&one, lease_s, if is_deprecated { 0 } else { FOREVER })?;
         if !is_there {
@@ -313,7 +314,7 @@ impl Holder {
         Ok(())
     }
 
-    /// Tells the neighbours once of each address.
+    /// Announces each address to the neighbours once.
     pub fn announce(&mut self, instance: &Instance) -> io::Result<()> {
         let mut done = Ok(());
         for address in instance.addresses.iter().chain(&instance.excluded) {
@@ -324,14 +325,15 @@ impl Holder {
     }
 }
 
-/// Each of the two interfaces speaks in ARP for its own addresses only, and the macvlan takes packets whose answers leave below it.
+/// Makes each of the two interfaces use ARP only for its own addresses, and makes the macvlan accept packets whose replies leave
+/// through the base interface.
 fn keep_apart(name: &str, below: &str) -> io::Result<()> {
     let settings = [
         ("ipv4", name, "arp_ignore", "1"),
         ("ipv4", name, "rp_filter", "2"),
         ("ipv4", below, "arp_ignore", "1"),
         ("ipv4", below, "arp_announce", "2"),
-        // All routers would make the same address of the same MAC address.
+        // Otherwise all routers would derive the same address from the same MAC address.
         ("ipv6", name, "addr_gen_mode", "1"),
         ("ipv6", name, "accept_ra", "0"),
     ];

@@ -1,4 +1,4 @@
-//! Threads, sockets and addresses of VRRP.
+//! The threads, sockets and address management for VRRP.
 //!
 //! ```text
 //!   wire: adverts, ARP, NA ─┐                          ┌─▶ holder: addresses with a lease, routes, macvlans
@@ -27,14 +27,15 @@ use lvs_model::vrrp::{Setup, View};
 use crate::engine::Engine;
 use crate::shared::Shared;
 
-/// The virtual routers of a machine, in the network namespace of the thread that starts them. They stop when this is dropped.
+/// The virtual routers of a host, in the network namespace of the thread that starts them. They stop when this value is dropped.
 pub struct Routers {
     shared: Arc<Shared>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Routers {
-    /// None yet, and no rights are needed until there is one. While `may_take` says no, none becomes master; it must not wait.
+    /// Starts with no routers, and needs no privileges until there is one. No router becomes master while `may_take` returns
+    /// false. `may_take` must not block.
     pub fn start(may_take: Arc<dyn Fn() -> bool + Send + Sync>) -> io::Result<Routers> {
         let shared = Arc::new(Shared::new()?);
         let engine = Engine::new(shared.clone(), may_take)?;
@@ -42,18 +43,19 @@ impl Routers {
         Ok(Routers { shared, thread: Mutex::new(Some(thread)) })
     }
 
-    /// What there is to be, in a moment. What has not changed is not touched.
+    /// Sets the configuration, which is applied asynchronously. Unchanged parts are not touched.
     pub fn set(&self, setup: &Setup) {
         lock(&self.shared.orders).setup = Some(setup.clone());
         self.shared.wake();
     }
 
-    /// How they were a moment ago. A master's addresses are there by then, and those of others gone.
+    /// Returns a recent status of each instance. By the time a state is reported, a master's addresses exist and those of other
+    /// instances are gone.
     pub fn views(&self) -> Vec<View> {
         lock(&self.shared.views).clone()
     }
 
-    /// Takes the addresses off, tells the other routers, and gives notify scripts a moment.
+    /// Removes the addresses, notifies the other routers, and waits briefly for the notify scripts.
     pub fn stop(&self) {
         lock(&self.shared.orders).ends = true;
         self.shared.wake();

@@ -1,4 +1,4 @@
-//! Runs notify scripts: those of one instance or group in order, and beside those of others.
+//! Runs notify scripts: in order within one instance or group, and concurrently across them.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -8,10 +8,10 @@ use std::time::Duration;
 use base::lock;
 use lvs_model::wanted::Script;
 
-/// That wait, of one name.
+/// Maximum number of queued scripts per instance or group.
 const WAITING_MAX: usize = 64;
 
-/// A name is in it while its thread runs.
+/// A name has an entry while its thread is running.
 type Queues = (Mutex<BTreeMap<String, VecDeque<Script>>>, Condvar);
 
 #[derive(Default)]
@@ -21,7 +21,7 @@ impl Notifier {
     pub fn run(&self, name: &str, script: Script) {
         match lock(&self.0.0).entry(name.to_owned()) {
             Entry::Occupied(mut queue) => {
-                // The last one tells the state that holds.
+                // Drop the oldest script, because the newest reports the current state.
                 if queue.get().len() >= WAITING_MAX {
                     queue.get_mut().pop_front();
                     tracing::warn!("vrrp: {name}: {WAITING_MAX} notify scripts wait: the oldest is not run");
@@ -41,7 +41,7 @@ impl Notifier {
         }
     }
 
-    /// Until all have ended, or for `limit`.
+    /// Waits until all scripts have finished, or `limit` has passed.
     pub fn wait(&self, limit: Duration) {
         drop(self.0.1.wait_timeout_while(lock(&self.0.0), limit, |queues| !queues.is_empty()));
     }

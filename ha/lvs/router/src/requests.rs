@@ -1,4 +1,4 @@
-//! What virtual routers ask of rtnetlink(7) beyond common/interfaces.
+//! The rtnetlink(7) requests that virtual routers need beyond those in common/interfaces.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, bind, recv, socket_with};
 
-/// Marks the routes of virtual routers (RTPROT_KEEPALIVED): no other is ever removed.
+/// Marks the routes of virtual routers (RTPROT_KEEPALIVED). No other route is ever removed.
 const ROUTE_PROTOCOL: u8 = 18;
 const RTNH_F_ONLINK: u32 = 4;
 const IFLA_ADDRESS: u16 = 1;
@@ -21,7 +21,7 @@ const IFLA_LINKINFO: u16 = 18;
 const IFLA_INFO_KIND: u16 = 1;
 const IFLA_INFO_DATA: u16 = 2;
 const IFLA_MACVLAN_MODE: u16 = 1;
-/// In private mode the adverts of another master, which have the same MAC address, would not reach the interface below.
+/// In private mode, another master's adverts, which have the same MAC address, would not reach the base interface.
 const MACVLAN_MODE_VEPA: u32 = 2;
 const EVENTS_MAX: usize = 4096;
 
@@ -29,7 +29,7 @@ fn family(ip: IpAddr) -> u8 {
     (if ip.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 }) as u8
 }
 
-/// struct ifinfomsg
+/// Builds a `struct ifinfomsg`.
 fn link_header(index: u32, flags: u32) -> Vec<u8> {
     [0, index, flags, flags].map(u32::to_ne_bytes).concat()
 }
@@ -48,7 +48,7 @@ impl Requests {
         Socket::open(Protocol::Route).map(Requests)
     }
 
-    /// Whether a link has that address without a lifetime.
+    /// Whether the link has this address without a lifetime.
     pub fn is_permanent(&self, link: u32, ip: IpAddr) -> io::Result<bool> {
         Ok(self.0.dump(libc::RTM_GETADDR, &[family(ip), 0, 0, 0, 0, 0, 0, 0])?.iter().any(|message| {
             message.body.get(4..8) == Some(&link.to_ne_bytes())
@@ -57,7 +57,7 @@ impl Requests {
         }))
     }
 
-    /// An address of IPv4 with a scope, which renewals leave as it is.
+    /// Adds an IPv4 address with a scope. Renewals leave the scope unchanged.
     pub fn add_scoped(&self, address: &Address, scope: u8, lease_s: u32) -> io::Result<()> {
         let mut more = Attributes::new()
             .bytes(libc::IFA_LOCAL, &octets(address.ip))
@@ -74,17 +74,17 @@ impl Requests {
         unless(self.0.ask(libc::RTM_NEWADDR, flag::CREATE, &body), &[libc::EEXIST])
     }
 
-    /// Adds it unless it is there.
+    /// Adds the route unless it exists.
     pub fn add_route(&self, route: &Route, link: Option<u32>) -> io::Result<()> {
         unless(self.0.ask(libc::RTM_NEWROUTE, flag::CREATE, &route_body(route, link)), &[libc::EEXIST])
     }
 
-    /// Takes it away if it is there.
+    /// Removes the route if it exists.
     pub fn remove_route(&self, route: &Route, link: Option<u32>) -> io::Result<()> {
         unless(self.0.ask(libc::RTM_DELROUTE, 0, &route_body(route, link)), &[libc::ESRCH, libc::ENODEV])
     }
 
-    /// It is down.
+    /// Creates a macvlan, which is initially down.
     pub fn add_macvlan(&self, name: &str, below: u32, mac: [u8; 6]) -> io::Result<()> {
         let data = Attributes::new().u32(IFLA_MACVLAN_MODE, MACVLAN_MODE_VEPA);
         let info = Attributes::new().text(IFLA_INFO_KIND, "macvlan").nested(IFLA_INFO_DATA, &data);
@@ -105,7 +105,7 @@ impl Requests {
     }
 }
 
-/// struct rtmsg, and its attributes.
+/// Builds a `struct rtmsg` and its attributes.
 fn route_body(route: &Route, link: Option<u32>) -> Vec<u8> {
     let is_direct = route.via.is_none() && !route.is_blackhole;
     let scope = route.scope.unwrap_or(if is_direct { libc::RT_SCOPE_LINK } else { libc::RT_SCOPE_UNIVERSE });
@@ -135,7 +135,8 @@ impl Events {
         Ok(Events(socket))
     }
 
-    /// Whether there were any. What they say is not read: all is asked anew, so lost ones do no harm.
+    /// Drains the events, and returns whether there were any. Their contents are ignored because the caller rereads all state, so
+    /// lost events do no harm.
     pub fn take(&self) -> bool {
         let is_one = |_: &usize| {
             matches!(recv(&self.0, &mut [0u8; 16], RecvFlags::empty()), Ok(_) | Err(Errno::NOBUFS))

@@ -1,4 +1,4 @@
-//! What the thread of the routers has in common with others.
+//! State that the VRRP thread shares with other threads.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -26,7 +26,7 @@ impl Shared {
     }
 
     pub fn wake(&self) {
-        // It fails only where it has been rung already.
+        // The write fails only if a wakeup is already pending.
         let _ = rustix::io::write(&self.bell, &1u64.to_ne_bytes());
     }
 }

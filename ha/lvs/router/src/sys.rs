@@ -1,29 +1,29 @@
-//! The calls for which there is no safe way.
+//! The system calls that have no safe API.
 
 #![allow(unsafe_code)]
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-/// struct cmsghdr
+/// The size of `struct cmsghdr`.
 const CONTROL_HEADER_BYTES: usize = size_of::<libc::cmsghdr>();
 const WORD_BYTES: usize = size_of::<usize>();
 
-/// Room for control messages, which are aligned as words are.
+/// A word-aligned buffer for control messages.
 #[repr(C, align(8))]
 struct Control([u8; 128]);
 
-/// A datagram that has arrived.
+/// A received datagram.
 pub struct Received {
     pub bytes: usize,
-    /// The sender's struct sockaddr.
+    /// The sender's `struct sockaddr`.
     pub from: [u8; 32],
     control: Control,
     control_bytes: usize,
 }
 
 impl Received {
-    /// What the control message of that level and type says.
+    /// Returns the payload of the control message with this level and type.
     pub fn control(&self, level: i32, kind: i32) -> Option<&[u8]> {
         let mut rest = self.control.0.get(..self.control_bytes)?;
         loop {
@@ -38,7 +38,7 @@ impl Received {
 }
 
 fn header(name: &mut [u8], piece: &mut libc::iovec, control: &mut [u8]) -> libc::msghdr {
-    // SAFETY: it holds only numbers and pointers, for all of which zero is a value.
+    // SAFETY: the struct holds only integers and pointers, for all of which zero is valid.
     let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
     (header.msg_name, header.msg_namelen) = (name.as_mut_ptr().cast(), name.len() as _);
     (header.msg_iov, header.msg_iovlen) = (piece, 1);
@@ -46,18 +46,18 @@ fn header(name: &mut [u8], piece: &mut libc::iovec, control: &mut [u8]) -> libc:
     header
 }
 
-/// The next datagram, without waiting.
+/// Receives the next datagram without blocking.
 pub fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> io::Result<Received> {
     let (mut from, mut control) = ([0; 32], Control([0; 128]));
     let mut piece = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
     let mut header = header(&mut from, &mut piece, &mut control.0);
-    // SAFETY: all that the header points to is there, with these lengths, until the call returns.
+    // SAFETY: everything that the header points to is valid for these lengths until the call returns.
     let bytes = unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut header, libc::MSG_DONTWAIT) };
     let bytes = usize::try_from(bytes).map_err(|_| io::Error::last_os_error())?;
     Ok(Received { bytes, from, control, control_bytes: header.msg_controllen as _ })
 }
 
-/// Sends to the struct sockaddr `to`, with one control message, without waiting.
+/// Sends a datagram with one control message to the `struct sockaddr` in `to`, without blocking.
 pub fn send(
     socket: &OwnedFd,
     to: &mut [u8],
@@ -70,14 +70,14 @@ pub fn send(
     control.0[..bytes].copy_from_slice(&whole);
     let mut piece = libc::iovec { iov_base: payload.as_ptr().cast_mut().cast(), iov_len: payload.len() };
     let header = header(to, &mut piece, &mut control.0[..bytes.next_multiple_of(WORD_BYTES)]);
-    // SAFETY: all that the header points to is there, with these lengths, until the call returns, and is only read.
+    // SAFETY: everything that the header points to is valid for these lengths until the call returns, and is only read.
     let sent = unsafe { libc::sendmsg(socket.as_raw_fd(), &raw const header, libc::MSG_DONTWAIT) };
     if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// setsockopt(2)
 pub fn set_option(socket: &OwnedFd, level: i32, name: i32, value: &[u8]) -> io::Result<()> {
-    // SAFETY: the value is there, with this length, until the call returns.
+    // SAFETY: the value is valid for this length until the call returns.
     let done = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),

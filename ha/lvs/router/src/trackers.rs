@@ -1,4 +1,4 @@
-//! Looks at scripts, files and processes, each on a thread of its own: one that hangs holds up nothing else.
+//! Polls tracked scripts, files and processes. Each has its own thread, so that one that hangs delays nothing else.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -14,10 +14,10 @@ use lvs_vrrp::Reading;
 
 use crate::shared::Shared;
 
-/// Between two looks at a file or at the processes.
+/// The polling interval for files and processes.
 const PAUSE: Duration = Duration::from_millis(200);
 const NUMBER_BYTES_MAX: u64 = 128;
-/// The kernel keeps so much of a process's name.
+/// The kernel truncates a process's name to this length.
 const NAME_BYTES_MAX: usize = 15;
 
 #[derive(Clone, PartialEq)]
@@ -29,7 +29,7 @@ enum Job {
 
 struct Running {
     job: Job,
-    /// Tells its readings from those of the one that it has replaced.
+    /// Distinguishes this tracker's readings from those of the tracker that it replaced.
     number: u64,
     /// The thread ends when this is dropped.
     _leash: Sender<()>,
@@ -43,7 +43,7 @@ pub struct Trackers {
     readings: Receiver<(Tracked, u64, Reading)>,
 }
 
-/// What somebody tracks.
+/// The jobs for all objects that an instance or a group tracks.
 fn jobs(setup: &Setup) -> BTreeMap<Tracked, Job> {
     let of_groups = setup.groups.iter().flat_map(|group| &group.tracks);
     let tracks = setup.instances.iter().flat_map(|instance| &instance.tracks).chain(of_groups);
@@ -62,7 +62,7 @@ impl Trackers {
         Trackers { shared, running: BTreeMap::new(), started: 0, sender, readings }
     }
 
-    /// Those that are as they were go on.
+    /// Applies `setup`. Unchanged trackers keep running.
     pub fn set(&mut self, setup: &Setup) {
         let jobs = jobs(setup);
         self.running.retain(|what, running| jobs.get(what) == Some(&running.job));
@@ -109,7 +109,7 @@ impl Trackers {
 }
 
 impl Job {
-    /// What it finds, and how long after its beginning the next look is due.
+    /// Polls once. Returns the reading, and the time from the start of this poll to the next.
     fn look(&self, last: Option<&Reading>) -> (Reading, Duration) {
         match self {
             Job::Script(one) => {
@@ -125,7 +125,7 @@ impl Job {
                 let reading = match number(&file.path) {
                     Ok(Some(number)) => Some(Reading::Number(number)),
                     Err(e) if e.kind() == io::ErrorKind::NotFound => None,
-                    // It is empty for a moment whenever a shell writes it.
+                    // The file is briefly empty whenever a shell writes it.
                     Ok(None) => last.cloned(),
                     Err(e) => {
                         if last.is_none() {
@@ -169,7 +169,7 @@ fn count(process: &TrackedProcess) -> u32 {
     numbered.filter(|entry| is_it(process, &entry.path()) == Some(true)).count() as u32
 }
 
-/// None: it has ended meanwhile.
+/// Whether the process whose /proc directory is `folder` matches. Returns `None` if it has exited.
 fn is_it(process: &TrackedProcess, folder: &std::path::Path) -> Option<bool> {
     let (name, wanted) = process.words.split_first()?;
     if !process.full_command {
@@ -178,7 +178,7 @@ fn is_it(process: &TrackedProcess, folder: &std::path::Path) -> Option<bool> {
             return Some(false);
         }
     }
-    // Empty once it has died.
+    // The command line is empty once the process has died.
     let line = std::fs::read(folder.join("cmdline")).ok().filter(|line| !line.is_empty())?;
     let line = String::from_utf8_lossy(&line);
     let words: Vec<&str> = line.split_terminator('\0').collect();

@@ -1,4 +1,4 @@
-//! The sockets: adverts both ways, and what neighbours claim.
+//! The sockets that send and receive adverts, and that receive neighbours' address claims.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,24 +14,24 @@ use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, socket_with,
 
 use crate::sys::{self, Received};
 
-/// From one socket, before timers have their turn.
+/// Maximum number of reads from one socket before timers run.
 const READS_MAX: usize = 2048;
-/// An advert of 255 addresses of IPv6 fits.
+/// Large enough for an advert with 255 IPv6 addresses.
 const PACKET_BYTES_MAX: usize = 8192;
-/// Adverts for a peer that does not answer ARP wait in it, and must not hold up the others.
+/// Adverts for a peer that does not answer ARP wait in the send buffer, and must not block other adverts.
 const BUFFER_BYTES: usize = 4 << 20;
 /// Network control (RFC 4594 3.2).
 const CLASS: i32 = 0xc0;
 const ICMPV6_FILTER: i32 = 1;
 const NEIGHBOUR_ADVERTISEMENT: usize = 136;
 
-/// What has arrived on the link of an index. A packet's interface is not yet named.
+/// A packet received on the link with the given index. A packet's interface name is not filled in yet.
 pub enum Arrival {
     Advert(u32, Packet),
     Claim(u32, Claim),
 }
 
-/// The sockets of IPv4 or of IPv6.
+/// The sockets for one address family.
 struct Family {
     adverts: OwnedFd,
     claims: OwnedFd,
@@ -39,9 +39,9 @@ struct Family {
 
 #[derive(Default)]
 pub struct Wire {
-    /// By whether it is IPv6.
+    /// Keyed by whether the family is IPv6.
     families: BTreeMap<bool, Family>,
-    /// A socket can be in few groups; these keep one each for all.
+    /// A socket can join only a few groups, so each of these sockets holds one membership on behalf of all.
     members: BTreeMap<(u32, IpAddr), OwnedFd>,
 }
 
@@ -69,14 +69,14 @@ impl Family {
             (libc::IPV6_MULTICAST_HOPS, ttl),
             (libc::IPV6_MULTICAST_LOOP, 0),
             (libc::IPV6_TCLASS, CLASS),
-            // The source may still be tentative, or be of the interface below a macvlan.
+            // The source address may still be tentative, or may belong to a macvlan's base interface.
             (libc::IPV6_FREEBIND, 1),
         ];
         let (level, options) = if is_v6 { (IPPROTO_IPV6, &v6[..]) } else { (IPPROTO_IP, &v4[..]) };
         for (name, value) in options {
             sys::set_option(&adverts, level, *name, &value.to_ne_bytes())?;
         }
-        // In a container the machine's limit holds.
+        // In a container, the host's limit applies.
         sockopt::set_socket_send_buffer_size_force(&adverts, BUFFER_BYTES)
             .or_else(|_| sockopt::set_socket_send_buffer_size(&adverts, BUFFER_BYTES))?;
         sockopt::set_socket_recv_buffer_size_force(&adverts, BUFFER_BYTES)
@@ -96,7 +96,7 @@ impl Family {
     }
 }
 
-/// The kernel has checked the header, which it leaves in place.
+/// Parses an IPv4 packet. The kernel has validated the header and leaves it in place.
 fn packet_v4(received: &Received, bytes: &[u8]) -> Option<(u32, Packet)> {
     let header: &[u8; 20] = bytes.first_chunk()?;
     let ip = |at: usize| IpAddr::from([header[at], header[at + 1], header[at + 2], header[at + 3]]);
@@ -123,13 +123,13 @@ fn claim(is_v6: bool, received: &Received, bytes: &[u8]) -> Option<Arrival> {
         let (link, packet) = packet_v6(received, bytes).filter(|(_, packet)| packet.ttl == TTL)?;
         return Some(Arrival::Claim(link, Claim::of_advertisement(&packet.bytes)?));
     }
-    // struct sockaddr_ll; what is for another host includes other VLANs.
+    // Read the `struct sockaddr_ll`. PACKET_OTHERHOST also covers frames from other VLANs.
     let link = u32_at(&received.from, 4).filter(|_| received.from[10] != libc::PACKET_OTHERHOST)?;
     Some(Arrival::Claim(link, Claim::of_arp(bytes)?))
 }
 
 impl Wire {
-    /// Makes sure that a family is heard.
+    /// Opens the sockets for an address family, if they are not open yet.
     pub fn open(&mut self, is_v6: bool) -> io::Result<()> {
         if let std::collections::btree_map::Entry::Vacant(place) = self.families.entry(is_v6) {
             place.insert(Family::open(is_v6)?);
@@ -137,7 +137,7 @@ impl Wire {
         Ok(())
     }
 
-    /// The same for a group on a link.
+    /// Joins a multicast group on a link, if it is not joined yet.
     pub fn join(&mut self, link: u32, group: IpAddr) -> io::Result<()> {
         if self.members.contains_key(&(link, group)) {
             return Ok(());
@@ -154,7 +154,7 @@ impl Wire {
         Ok(())
     }
 
-    /// Leaves all other groups.
+    /// Leaves all groups that are not in `groups`.
     pub fn keep(&mut self, groups: &BTreeSet<(u32, IpAddr)>) {
         self.members.retain(|key, _| groups.contains(key));
     }
@@ -163,7 +163,7 @@ impl Wire {
         self.families.values().flat_map(|family| [&family.adverts, &family.claims])
     }
 
-    /// Adverts before claims: who has taken an address rightly has said so first.
+    /// Reads adverts before claims, because a router that has legitimately taken an address sends its advert first.
     pub fn receive(&self, mut take: impl FnMut(Arrival)) {
         let mut buffer = [0; PACKET_BYTES_MAX];
         let mut drain = |socket, read: &dyn Fn(&Received, &[u8]) -> Option<Arrival>| {

@@ -1,8 +1,8 @@
-//! Numbers and addresses, most significant byte first.
+//! Encodes and decodes numbers and addresses, most significant byte first.
 
 use std::net::{IpAddr, SocketAddr};
 
-/// What is left of a datagram.
+/// The unread part of a datagram.
 pub(crate) struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {

@@ -1,14 +1,15 @@
-//! How directors tell each other of their connections.
+//! The protocol by which directors sync their connections.
 //!
-//! There is no master. Each director says hello four times a second, and keeps one ordered stream to each other one that answers. A
-//! stream begins with a walk over the whole table, and then carries the changes of what its sender forwards; where more change than
-//! it holds, another walk follows. [`wire`] has the datagrams, and [`stock`] reads those of ip_vs.
+//! There is no master. Each director sends a hello four times per second, and maintains one ordered stream to each director that
+//! answers. A stream starts with a walk over the whole table, and then carries the changes to the connections that its sender
+//! forwards. If there are more changes than the stream can hold, another walk follows. [`wire`] defines the datagrams, and
+//! [`stock`] parses those of ip_vs.
 //!
-//! A director that dies takes with it the knowledge of which connections had packets since it last told of them. So those who are
-//! left give each connection that they adopted its whole timeout again.
+//! When a director dies, the others do not know which connections had packets since its last update. They therefore restart the
+//! full timeout of each connection that they adopted.
 //!
-//! Whoever drives a [`Machine`] hands it each datagram, and then, or at its deadline, lets it `work` on the plane and sends what it
-//! wants to `transmit`. Only `work` needs the plane, and never for long.
+//! The driver of a [`Machine`] passes it each datagram. After that, or at its deadline, the driver calls `work` with the plane
+//! and sends what `transmit` returns. Only `work` needs the plane, and never for long.
 
 mod bytes;
 mod machine;

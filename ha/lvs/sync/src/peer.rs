@@ -1,4 +1,4 @@
-//! Another director, in one of its runs.
+//! The state of a peer: one run of another director.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,32 +7,32 @@ use base::Mono;
 
 use crate::stream::{Inbound, Outbound};
 
-/// Eight hellos have not come.
+/// A peer counts as silent after eight missed hellos.
 pub(crate) const SILENCE: Duration = Duration::from_secs(2);
 
-/// Where a walk over the own table stands.
+/// The progress of a walk over the local table.
 #[derive(Clone, Copy)]
 pub(crate) struct Walk {
     pub from: u64,
-    /// The first one has what was adopted, too.
+    /// The first walk also includes adopted entries.
     pub is_first: bool,
-    /// Changes were lost since it began.
+    /// Changes have been lost since the walk began.
     pub is_stale: bool,
 }
 
-/// What two directors have with each other, under one pair of tokens.
+/// The state between two directors under one pair of tokens.
 #[derive(Default)]
 pub(crate) struct Session {
-    /// The peer's token; 0 until it has spoken to us.
+    /// The peer's token, or 0 until it has addressed this director.
     pub echo: u64,
-    /// It has given ours back.
+    /// The peer has echoed our token.
     pub is_proven: bool,
     pub inbound: Inbound,
     pub outbound: Outbound,
     pub walk: Option<Walk>,
-    /// Entries that came.
+    /// Number of entries received.
     pub received: u64,
-    /// Its whole table is here.
+    /// The peer's whole table has been received.
     pub is_complete: bool,
 }
 
@@ -40,23 +40,23 @@ pub(crate) struct Peer {
     pub address: SocketAddr,
     pub token: u64,
     pub session: Session,
-    /// Of its last status.
+    /// The counter in the peer's last status.
     pub counter: u64,
     pub entries: u64,
     pub is_whole: bool,
     pub met_at: Mono,
     pub heard_at: Mono,
-    /// When it last said that it hears us.
+    /// When the peer last reported that it hears this director.
     pub hears_at: Option<Mono>,
-    /// When its stream last went on.
+    /// When the peer's stream last made progress.
     pub advanced_at: Mono,
-    /// It was silent, and what it had to tell meanwhile has not all come.
+    /// The peer was silent, and its changes from that time have not all arrived.
     pub is_ahead: bool,
-    /// It should get a status.
+    /// A status should be sent to the peer.
     pub is_owed: bool,
-    /// It has told of connections that it forwards, and these were not prolonged since.
+    /// The peer has announced connections that it forwards, and these have not been extended since.
     pub has_forwarded: bool,
-    /// It is remembered only so that its last datagrams are not taken for a new peer's.
+    /// The peer has left. It is remembered only so that its last datagrams are not mistaken for a new peer's.
     pub has_left: bool,
 }
 
@@ -96,7 +96,7 @@ impl Peer {
         self.takes_data() && self.session.walk.is_some() && self.session.outbound.is_hungry()
     }
 
-    /// Changes did not get into its stream.
+    /// Records that changes did not make it into the peer's stream, so that another walk is needed.
     pub fn missed(&mut self) {
         match &mut self.session.walk {
             Some(walk) => walk.is_stale |= walk.from != 0,

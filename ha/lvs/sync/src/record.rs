@@ -1,4 +1,4 @@
-//! A connection as bytes; [`crate::wire`] has the layout.
+//! Encodes and decodes a connection. [`crate::wire`] documents the layout.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ const SERVER_INET6: u8 = 16;
 const ALL_PORTS: u8 = 32;
 const MARK: u8 = 64;
 
-/// Each at its number; GUE's port is beside it.
+/// The forwarding methods, indexed by their wire numbers. The GUE port is encoded separately.
 const fn ways(port: u16) -> [Forward; 9] {
     [
         Forward::Nat,
@@ -34,7 +34,7 @@ fn gue_port(forward: Forward) -> Option<u16> {
     if let Forward::Tunnel(Tunnel::Gue { port, .. }) = forward { Some(port) } else { None }
 }
 
-/// Whether a plane can have it. Nothing else is sent, and nothing else reaches a plane.
+/// Whether a plane can hold this connection. No other connection is sent, or passed to a plane.
 pub(crate) fn is_sound(c: &Connection) -> bool {
     let Tuple { protocol, source, destination } = c.tuple;
     let is_served = match c.service {
@@ -104,7 +104,7 @@ fn get(r: &mut Reader<'_>) -> Option<Connection> {
     (flags < 128 && is_sound(&c)).then_some(c)
 }
 
-/// As pieces of `bytes_max` at most, each with how many it has.
+/// Encodes connections into chunks of at most `bytes_max` bytes, each with its number of connections.
 pub(crate) fn pack(connections: &[Connection], bytes_max: usize) -> Vec<(Arc<[u8]>, usize)> {
     let (mut pieces, mut piece, mut count) = (Vec::new(), Vec::new(), 0);
     for connection in connections.iter().filter(|c| is_sound(c)) {

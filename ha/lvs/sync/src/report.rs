@@ -1,4 +1,4 @@
-//! What an admin is told.
+//! Log lines and problems for the administrator.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -8,9 +8,9 @@ use base::Mono;
 
 use crate::wire::Refusal;
 
-/// Notices that wait to be fetched; older ones go.
+/// Maximum number of queued notices. Older notices are dropped.
 const NOTICES_MAX: usize = 256;
-/// For so long something that happened once counts as a problem.
+/// How long a single incident is reported as a problem.
 const MEMORY: Duration = Duration::from_secs(10);
 
 /// A line for the log.
@@ -18,11 +18,11 @@ const MEMORY: Duration = Duration::from_secs(10);
 pub struct Notice {
     /// Whether something is wrong.
     pub is_warning: bool,
-    /// What.
+    /// The message.
     pub text: String,
 }
 
-/// Of each kind only one is told at a time: whoever sends datagrams cannot fill the log.
+/// A kind of incident. Only one of each kind is reported at a time, so that a sender of datagrams cannot flood the log.
 #[derive(Clone, Copy)]
 pub(crate) enum Mishap {
     Refused,
@@ -38,7 +38,7 @@ pub(crate) struct Report {
     pub refused: u64,
     pub notices: VecDeque<Notice>,
     mishaps: [Option<(String, Mono)>; 4],
-    /// Problems that the log has.
+    /// The problems that have already been logged.
     logged: Vec<String>,
 }
 
@@ -59,7 +59,7 @@ impl Report {
 
     pub fn refuse(&mut self, from: SocketAddr, why: Refusal, now: Mono) {
         let why = match why {
-            // Pairs of directors may share a group.
+            // Several pairs of directors may share a group.
             Refusal::OtherId(_) => return,
             Refusal::Foreign => "they are not those of a director".to_owned(),
             Refusal::Version(version) => {
@@ -78,7 +78,7 @@ impl Report {
         self.mishaps.iter().flatten().filter(move |(_, until)| now < *until).map(|(text, _)| text.clone())
     }
 
-    /// Says those that are new.
+    /// Logs the problems that are new.
     pub fn log(&mut self, problems: Vec<String>) {
         let old = std::mem::take(&mut self.logged);
         for new in problems.iter().filter(|problem| !old.contains(problem)) {

@@ -1,4 +1,4 @@
-//! What sync must know of the own services.
+//! The information about local services that sync needs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ pub(crate) fn is_let_go(told: &Connection) -> bool {
     told.expires_ms == 0 && (told.is_template || told.state == State::Udp)
 }
 
-/// A copy of them, a second old at most when it is used.
+/// A copy of the local services, at most one second old when it is used.
 #[derive(Default)]
 pub(crate) struct Services {
     pub by_key: BTreeMap<ServiceKey, ServiceFigures>,
@@ -28,15 +28,16 @@ impl Services {
         Ok(())
     }
 
-    /// Whether it is the end of a UDP connection or a template whose server takes clients here. That is the other director's verdict
-    /// on the server, and it may be the one that is cut off: its clients must find their server after the failover.
+    /// Whether `told` ends a UDP connection or a template whose server still accepts clients here. Such an end reflects the other
+    /// director's verdict on the server, and that director may be the one that is cut off. Its clients must find their server
+    /// after the failover.
     pub fn is_let_go_too_early(&self, told: &Connection) -> bool {
         let mut servers = self.by_key.get(&told.service).into_iter().flat_map(|own| &own.servers);
         is_let_go(told) && servers.any(|own| own.server.address == told.server && own.server.weight > 0)
     }
 
-    /// Gives it the time that it would have if a packet had just come; false where that is no more than it has. Connections that are
-    /// closing are left to end.
+    /// Gives a connection the lifetime that it would have if a packet had just arrived. Returns false if that is no longer than
+    /// its current lifetime. Closing connections are left to expire.
     pub fn prolong(&self, connection: &mut Connection) -> bool {
         let whole_s = match connection.state {
             _ if connection.is_template => {

@@ -1,5 +1,6 @@
-//! What the sync daemon of ip_vs sends, in its version 1. It is only read, and only where there is no key: a director that takes a
-//! stock one's place keeps the connections of which that has told. That is each one with packets, from its third on.
+//! Parses version 1 of the ip_vs sync protocol. It is never sent, and is accepted only if there is no key. A director that
+//! replaces a stock director thus keeps the connections that the stock director announced: every connection with traffic, from
+//! its third packet on.
 //!
 //! ```text
 //! datagram  0, sync id: u8, length: u16, count: u8, 1, 0 0, ENTRY.. (each filled up to four bytes)
@@ -17,13 +18,14 @@ use crate::services::Services;
 
 const WAY: u32 = 7;
 const TEMPLATE: u32 = 0x1000;
-/// Sequence numbers are shifted for FTP, the client's port is not yet known, or it has one packet: none of these can go on here.
+/// Flags of connections that cannot continue here: sequence numbers shifted for FTP, an unknown client port, and one-packet
+/// scheduling.
 const ODD: u32 = 0x0600 | 0x0800 | 0x2000;
-/// The port of a template that holds no longer.
+/// The port of an invalidated template.
 const VOID: u16 = 0xffff;
 const FTP: u16 = 21;
 
-/// An entry, which names no service.
+/// An ip_vs sync entry, which does not identify its service.
 pub(crate) struct Entry {
     protocol: u8,
     flags: u32,
@@ -35,7 +37,7 @@ pub(crate) struct Entry {
     server: SocketAddr,
 }
 
-/// The sync id and the entries; those with options, which only helpers for FTP and SIP make, are left out.
+/// Returns the sync ID and the entries. Entries with options, which only the FTP and SIP helpers create, are skipped.
 pub(crate) fn parse(bytes: &[u8]) -> Option<(u8, Vec<Entry>)> {
     let mut r = Reader(bytes);
     let [0, id, high, low, count, 1, 0, 0] = r.array()? else { return None };
@@ -71,7 +73,7 @@ impl Entry {
         let by_mark = |mark| ServiceKey::Mark { mark, family: Family::of(ip) };
         let by_port = |port| ServiceKey::Port { protocol, address: SocketAddr::new(ip, port) };
         let keys = match ip {
-            // The template of a mark has that as its address, and no protocol.
+            // A firewall mark's template has the mark as its address, and no protocol.
             IpAddr::V4(ip) if self.protocol == 0 => return by_mark(ip.to_bits()),
             IpAddr::V6(ip) if self.protocol == 0 => return by_mark((ip.to_bits() >> 96) as u32),
             _ if self.flags & TEMPLATE != 0 => {
@@ -82,7 +84,7 @@ impl Entry {
         keys.into_iter().find(|key| services.by_key.contains_key(key)).unwrap_or(by_port(port))
     }
 
-    /// As a connection of one of the own `services`, or of one that may yet come.
+    /// Converts the entry to a connection of one of the local `services`, or of a service that may be added later.
     pub fn connection(&self, services: &Services) -> Option<Connection> {
         let is_template = self.flags & TEMPLATE != 0;
         if self.flags & ODD != 0 || is_template && self.service.port() == VOID {

@@ -1,4 +1,4 @@
-//! Pieces of records that arrive in order, or are sent again.
+//! A reliable stream of record chunks, with ordering and retransmission.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -8,13 +8,13 @@ use base::Mono;
 
 use crate::wire::Data;
 
-/// Datagrams under way: as many as a status has bits for.
+/// Maximum number of datagrams in flight: as many as a status has acknowledgement bits for.
 const WINDOW: usize = u128::BITS as usize;
-/// Datagrams that wait for one peer, those under way too.
+/// Maximum number of datagrams queued for one peer, including those in flight.
 const BACKLOG_MAX: usize = 4096;
 const RESEND_LEAST: Duration = Duration::from_millis(20);
 const RESEND_MOST: Duration = Duration::from_millis(500);
-/// After so long behind a gap, what has come is used anyway: the sender may be dead.
+/// After waiting this long behind a gap, received data is applied anyway, because the sender may be dead.
 const GAP: Duration = Duration::from_millis(100);
 
 pub(crate) struct Piece {
@@ -23,13 +23,13 @@ pub(crate) struct Piece {
     pub made_at: Mono,
     tries: u32,
     sent_at: Mono,
-    /// [`Mono::NEVER`] once the peer holds it.
+    /// When to send the chunk next. [`Mono::NEVER`] once the peer has it.
     due: Mono,
 }
 
 #[derive(Default)]
 pub(crate) struct Outbound {
-    /// The number of the first piece.
+    /// The sequence number of the first chunk.
     first: u64,
     pieces: VecDeque<Piece>,
     round_trip: Duration,
@@ -40,12 +40,12 @@ impl Outbound {
         self.pieces.is_empty()
     }
 
-    /// Whether something has waited for longer than it does on a whole network.
+    /// Whether a chunk has waited longer than it would on a healthy network.
     pub fn lags(&self, now: Mono) -> bool {
         self.pieces.front().is_some_and(|piece| now.since(piece.made_at) > GAP)
     }
 
-    /// A walk goes on only then, so that changes never wait behind much of it.
+    /// Whether the queue is shorter than the window. A walk continues only then, so that changes never wait behind much of it.
     pub fn is_hungry(&self) -> bool {
         self.pieces.len() < WINDOW
     }
@@ -69,7 +69,7 @@ impl Outbound {
         self.pieces.iter().take(WINDOW).map(|piece| piece.due).min().unwrap_or(Mono::NEVER)
     }
 
-    /// The next one to send, with its number.
+    /// Returns the next chunk to send, with its sequence number.
     pub fn transmit(&mut self, now: Mono) -> Option<(u64, &Piece)> {
         let (place, piece) =
             self.pieces.iter_mut().take(WINDOW).enumerate().find(|(_, piece)| piece.due <= now)?;
@@ -93,7 +93,7 @@ impl Outbound {
             if tries == 1 {
                 self.round_trip = (self.round_trip * 7 + now.since(sent_at)) / 8;
             }
-            // What was overtaken is probably lost.
+            // A chunk that a later chunk has overtaken is probably lost.
             for piece in
                 self.pieces.iter_mut().take(place).filter(|p| p.due != Mono::NEVER && p.sent_at <= sent_at)
             {
@@ -104,7 +104,7 @@ impl Outbound {
         self.first = next;
     }
 
-    /// The peer is back: nothing waits any longer for it.
+    /// Retransmits everything immediately, because the peer is back.
     pub fn hasten(&mut self) {
         for piece in self.pieces.iter_mut().take(WINDOW).filter(|piece| piece.due != Mono::NEVER) {
             piece.due = Mono::ZERO;
@@ -115,12 +115,12 @@ impl Outbound {
 #[derive(Default)]
 pub(crate) struct Inbound {
     pub next: u64,
-    /// Each with when it is used out of turn.
+    /// The received chunks, each with the time at which it is applied out of order.
     waiting: BTreeMap<u64, (Data, Mono)>,
 }
 
 impl Inbound {
-    /// Whether it is new.
+    /// Stores a received chunk, and returns whether it is new.
     pub fn put(&mut self, data: Data, now: Mono) -> bool {
         let fits = data.number.checked_sub(self.next).is_some_and(|ahead| ahead < WINDOW as u64);
         let is_new = fits && !self.waiting.contains_key(&data.number);
@@ -139,12 +139,12 @@ impl Inbound {
         self.waiting.values().map(due).min().unwrap_or(Mono::NEVER)
     }
 
-    /// What should go into the table now. One that is used out of turn comes again in its turn.
+    /// Returns a chunk that should be applied to the table now. A chunk that is applied out of order is returned again in order.
     pub fn ready(&self, now: Mono) -> Option<&Data> {
         self.waiting.values().find(|(data, at)| data.number == self.next || *at <= now).map(|(data, _)| data)
     }
 
-    /// It is in the table. Gives it back if that was in its turn.
+    /// Marks a chunk as applied. Returns the chunk if it was applied in order.
     pub fn used(&mut self, number: u64) -> Option<Data> {
         if number == self.next {
             self.next += 1;

@@ -1,4 +1,4 @@
-//! The datagrams, version 1. Numbers have their most significant byte first.
+//! The datagram format, version 1. Numbers have their most significant byte first.
 //!
 //! ```text
 //! all     "PL" 0 0, version: u8, sync id: u8, kind: u8, keyed: u8, sender: u64, receiver: u64, token: u64, echo: u64, BODY, SEAL
@@ -11,15 +11,16 @@
 //! SEAL    of all before it. Keyed: 16 bytes of HMAC-SHA-256 under HMAC-SHA-256(key, "plinth lvs sync"). Else CRC-32C.
 //! ```
 //!
-//! ip_vs has a datagram's length in its third and fourth byte, so it drops ours, and none of its own begins like them.
+//! ip_vs expects a datagram's length in the third and fourth bytes, so it drops these datagrams, and none of its own starts like
+//! them.
 //!
-//! *sender* is a random number for one run of a director. A status with *receiver* 0 is a hello to all. Who hears a new sender draws
-//! a *token* for it, and believes nothing of it but that it is there until that comes back as *echo*. So what was recorded before
-//! means nothing. From then on a status counts only if its *counter* is the highest so far, and data only once for each *number*.
-//! Another token begins both streams anew, at number 0.
+//! *sender* is a random number that identifies one run of a director. A status with *receiver* 0 is a hello to all directors. A
+//! director that hears a new sender draws a random *token* for it. Until that token comes back as *echo*, it trusts nothing from
+//! the sender except its presence, so replaying earlier recordings has no effect. From then on, a status is accepted only if its
+//! *counter* is the highest so far, and data only once for each *number*. A different token restarts both streams at number 0.
 //!
-//! *next* is the first number that is not yet in the table; bit n of *held* says that next + n has come, and need not be sent again.
-//! *age* is for how many milliseconds the records have waited at their sender.
+//! *next* is the first number that has not been applied to the table. Bit n of *held* means that next + n has been received and
+//! need not be retransmitted. *age* is the number of milliseconds that the records have waited at the sender.
 
 use hmac::{Hmac, KeyInit, Mac};
 use lvs_model::Connection;
@@ -34,10 +35,10 @@ const VERSION: u8 = 1;
 const STATUS: u8 = 1;
 const DATA: u8 = 2;
 const TAG_BYTES: usize = 16;
-/// What data has beside its records.
+/// The overhead of a data datagram, in addition to its records.
 pub(crate) const DATA_BYTES: usize = 40 + 13 + TAG_BYTES;
 
-/// Who speaks to whom.
+/// The sender and receiver of a datagram, and their tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ends {
     pub sender: u64,
@@ -69,10 +70,10 @@ pub(crate) enum Body {
     Data(Data),
 }
 
-/// Why a datagram is not read.
+/// Why a datagram is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// It is not of this protocol.
+    /// The datagram does not belong to this protocol.
     Foreign,
     OtherId(u8),
     Version(u8),
@@ -82,7 +83,7 @@ pub(crate) enum Refusal {
     Malformed,
 }
 
-/// Seals and opens the datagrams of one sync id.
+/// Encodes, authenticates and decodes the datagrams of one sync ID.
 pub struct Wire {
     id: u8,
     mac: Option<Hmac<Sha256>>,
@@ -93,7 +94,7 @@ fn hmac(key: &[u8]) -> Hmac<Sha256> {
 }
 
 impl Wire {
-    /// The key has other uses too, so one of its own is made of it.
+    /// The key also has other uses, so a separate sync key is derived from it.
     pub fn new(id: u8, key: Option<&[u8]>) -> Wire {
         Wire {
             id,
@@ -112,7 +113,7 @@ impl Wire {
         }
     }
 
-    /// Puts the seal behind `bytes`.
+    /// Appends the MAC or checksum to `bytes`.
     pub fn seal(&self, mut bytes: Vec<u8>) -> Vec<u8> {
         bytes.extend_from_slice(&self.tag(&bytes));
         bytes
@@ -156,7 +157,7 @@ impl Wire {
         self.seal(out)
     }
 
-    /// None: it is for another director than `own`, or from that one.
+    /// Verifies and decodes a datagram. Returns `None` if it is addressed to a director other than `own`, or was sent by `own`.
     pub(crate) fn open(&self, bytes: &[u8], own: u64) -> Result<Option<(Ends, Body)>, Refusal> {
         let mut r = Reader(bytes.strip_prefix(&MAGIC).ok_or(Refusal::Foreign)?);
         let [version, id, kind, keyed] = r.array().ok_or(Refusal::Malformed)?;

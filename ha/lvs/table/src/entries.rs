@@ -1,7 +1,7 @@
-//! Where connections and templates are kept: found by their tuple, by that of their replies, by their server, and by when they are due.
+//! The store for connections and templates, indexed by tuple, by reply tuple, by server and by due time.
 //!
-//! Chains and the wheel of timers are linked through the entries, so nothing is ever rehashed or moved, and an entry's number is a
-//! place in a walk.
+//! The hash chains and the timer wheel are linked through the entries. Nothing is ever rehashed or moved, so an entry's number
+//! can serve as a walk's cursor.
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::{Index, IndexMut};
@@ -12,10 +12,10 @@ use slab::Slab;
 use crate::siphash::siphash;
 
 const TICK_MS: u64 = 64;
-/// What is due later than the wheel reaches is looked at once a turn.
+/// The size of the timer wheel. An entry that is due beyond the wheel's range is examined once per revolution.
 const TICKS: u64 = 1 << 14;
 
-/// An entry's number plus one, or 0: the heads of chains take no memory until they are used.
+/// An entry's number plus one, or 0 for none. The chain heads thus start as zeros, and take no memory until they are used.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Link(u32);
 
@@ -29,7 +29,7 @@ impl Link {
     }
 }
 
-/// Names an entry, and no later one with its number.
+/// Identifies an entry, and never matches a later entry with the same number.
 #[derive(Clone, Copy)]
 pub(crate) struct Handle {
     number: u32,
@@ -38,7 +38,7 @@ pub(crate) struct Handle {
 
 pub(crate) struct Entry {
     pub tuple: Tuple,
-    /// Where its packets go.
+    /// The address and port that the client's packets are forwarded to.
     pub destination: SocketAddr,
     pub local: Option<SocketAddr>,
     pub forward: Forward,
@@ -46,18 +46,18 @@ pub(crate) struct Entry {
     pub state: State,
     pub is_template: bool,
     pub is_adopted: bool,
-    /// Other directors should know of it.
+    /// The entry should be synchronised to other directors.
     pub is_shared: bool,
-    /// It waits among the changes.
+    /// The entry is in the queue of changes.
     pub is_queued: bool,
-    /// Of a connection.
+    /// For a connection, the template that it references.
     pub template: Option<Handle>,
-    /// Of a template: its connections.
+    /// For a template, the number of connections that reference it.
     pub users: u32,
     pub expires_ms: u64,
-    /// When other directors let it expire.
+    /// When the other directors' copies expire.
     pub told_until_ms: u64,
-    /// When they hear of it again, if it lasts longer.
+    /// When to announce the entry again, if it has been extended.
     pub tell_at_ms: u64,
 }
 
@@ -68,7 +68,7 @@ impl Entry {
         (self.forward.translates() && !self.is_template).then_some(reply)
     }
 
-    /// Its list in [`Entries::by_real`].
+    /// The index of the entry's list in [`Entries::by_real`].
     fn list(&self) -> usize {
         list(self.real as usize, self.is_template || self.tuple.protocol == Protocol::Udp)
     }
@@ -85,27 +85,27 @@ fn list(real: usize, is_unbound: bool) -> usize {
 struct Slot {
     entry: Entry,
     serial: u32,
-    /// In the chains of its tuple and of its replies.
+    /// The next entries in the hash chains of the tuple and of the reply tuple.
     next: [Link; 2],
     tick: u64,
     earlier: Link,
     later: Link,
-    /// In its server's list.
+    /// The neighbours in the server's list.
     newer: Link,
     older: Link,
 }
 
 pub(crate) struct Entries {
     slots: Slab<Slot>,
-    /// No entry has this number or a higher one.
+    /// All entry numbers are below this value.
     end: usize,
     serial: u32,
     key: [u64; 2],
     heads: [Vec<u32>; 2],
     wheel: Vec<Link>,
-    /// Each server has two lists: its TCP connections, and all else.
+    /// Each server has two lists: one for TCP connections, and one for all other entries.
     by_real: Vec<Link>,
-    /// The first tick that is not done.
+    /// The first tick that has not been processed.
     tick: u64,
 }
 
@@ -154,7 +154,7 @@ impl Entries {
         self.slots.get(number).is_some_and(|slot| slot.serial == handle.serial).then_some(number)
     }
 
-    /// Keyed, so that nobody outside can fill one chain.
+    /// A keyed hash, so that a remote attacker cannot fill a single chain.
     pub fn hash(&self, tuple: &Tuple) -> u64 {
         let (from, to) = (tuple.source, tuple.destination);
         let last =
@@ -184,12 +184,13 @@ impl Entries {
         self.chain(0, tuple).find(|n| self[*n].tuple == *tuple && self[*n].is_template == is_template)
     }
 
-    /// The newest, where a client has come to one server by two services from one port.
+    /// Finds a connection by its reply tuple. If a client has reached the same server from the same port through two services,
+    /// returns the newest.
     pub fn find_reply(&self, tuple: &Tuple) -> Option<usize> {
         self.chain(1, tuple).find(|n| self[*n].reply() == Some(*tuple))
     }
 
-    /// One of a server's entries: of UDP or a template if `is_unbound`, else of TCP.
+    /// Returns any entry of a server: a UDP connection or a template if `is_unbound`, otherwise a TCP connection.
     pub fn any_of(&self, real: usize, is_unbound: bool) -> Option<usize> {
         self.by_real.get(list(real, is_unbound))?.get()
     }
@@ -259,7 +260,8 @@ impl Entries {
         }
     }
 
-    /// It is due at `at_ms`, if not earlier. So a packet that only prolongs its connection leaves the wheel alone.
+    /// Makes the entry due at `at_ms`, unless it is due earlier. A packet that only extends its connection therefore does not
+    /// touch the wheel.
     pub fn hasten(&mut self, number: usize, at_ms: u64) {
         if self.tick_of(at_ms) < self.slots[number].tick {
             self.postpone(number, at_ms);
@@ -271,7 +273,7 @@ impl Entries {
         self.hang(number, self.tick_of(at_ms));
     }
 
-    /// One that may be due. It comes again until it is removed, or postponed beyond `now_ms`.
+    /// Returns an entry that may be due. The same entry is returned until it is removed or postponed beyond `now_ms`.
     pub fn due(&mut self, now_ms: u64) -> Option<usize> {
         let now = now_ms / TICK_MS;
         self.tick = self.tick.max(now.saturating_sub(TICKS - 1));

@@ -1,4 +1,4 @@
-//! What a packet does to the table.
+//! Updates the table for each packet.
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -14,11 +14,12 @@ use crate::real::Pool;
 use crate::states::next_state;
 use crate::table::{Table, Virtual, millis};
 
-/// The source ports of full NAT: below those that the kernel gives to the machine's own connections, as to those of checks.
+/// The source ports for full NAT. They are below the ports that the kernel assigns to the host's own connections, including those
+/// of health checks.
 pub const FULL_NAT_PORTS: RangeInclusive<u16> = 1024..=32_767;
-/// Sources that are tried for one connection: enough until 97 of 100 are taken.
+/// Number of sources tried per connection, which is enough until 97% of them are in use.
 const TRIES_MAX: usize = 256;
-/// Timers that a new connection looks at, so that expiry keeps up with any rate of them.
+/// Number of timers that each new connection processes, so that expiry keeps up with any connection rate.
 const TIMERS_EACH: usize = 4;
 
 impl Flows for Table {
@@ -101,7 +102,7 @@ impl Table {
             .find_map(|key| self.by_key.get(key).copied())
     }
 
-    /// Whether a client's packet is scheduled anew, though it has this connection.
+    /// Whether a client's packet must be rescheduled, although it matches this connection.
     pub(crate) fn is_replaced(&self, number: usize, is_syn: bool) -> bool {
         let (entry, real) = (&self.entries[number], self.real_of(number));
         match entry.state {
@@ -213,7 +214,7 @@ impl Table {
         Ok(found)
     }
 
-    /// An address and port that no other connection to that server has.
+    /// Picks a source address and port that no other connection to the same server uses.
     fn source(&mut self, service: usize, new: &Connection, now_ms: u64) -> Option<SocketAddr> {
         let (server, protocol) = (new.destination(), new.tuple.protocol);
         let given = self.services[service].service.local_addresses.iter();

@@ -1,5 +1,5 @@
-//! The buckets of sh, dh and mh. An order has, for each bucket, the place of a server in its service's list; it is empty where no
-//! bucket has one.
+//! The hash buckets of sh, dh and mh. An *order* maps each bucket to a server's index in its service's list. It is empty if no
+//! bucket has a server.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,19 +8,19 @@ use lvs_model::{Family, Scheduler, Service};
 use crate::siphash::siphash;
 use crate::wrr::gcd;
 
-/// Of sh and dh.
+/// Number of buckets for sh and dh.
 pub const BUCKETS: usize = 256;
-/// Of mh: a prime.
+/// Number of buckets for mh. It is a prime.
 pub const MH_BUCKETS: usize = 4093;
-/// What sh and dh multiply by.
+/// The hash multiplier of sh and dh.
 pub const GOLDEN: u32 = 0x61c8_8647;
-/// Both halves of the key under which mh hashes clients.
+/// Both halves of the key with which mh hashes clients.
 pub const MH_KEY: u64 = 2_654_435_761;
 const MH_SKIP_KEY: u64 = 2_654_446_892;
-/// A server takes fewer than 2 to this power buckets in one turn.
+/// A server takes fewer than 2 to the power of this value buckets per turn.
 const MH_TURN_BITS: u32 = 6;
 
-/// An address as one number.
+/// Folds an address into one 32-bit number.
 pub fn fold(ip: IpAddr) -> u32 {
     match ip {
         IpAddr::V4(ip) => ip.to_bits(),
@@ -28,14 +28,14 @@ pub fn fold(ip: IpAddr) -> u32 {
     }
 }
 
-/// A client's bucket; `port` is 0 without sh-port. `offset` is 0, and for the n-th try of sh-fallback (from 0 to 255) the first
-/// bucket plus n, modulo [`BUCKETS`].
+/// A client's sh bucket. `port` is 0 without sh-port. `offset` is normally 0. For the n-th attempt of sh-fallback (from 0 to
+/// 255), it is the first bucket plus n, modulo [`BUCKETS`].
 pub fn sh_bucket(client: IpAddr, port: u16, offset: usize) -> usize {
     let hash = fold(client).wrapping_add(port.into()).wrapping_mul(GOLDEN) >> 24;
     (hash as usize + offset) % BUCKETS
 }
 
-/// A destination's bucket.
+/// A destination's dh bucket.
 pub fn dh_bucket(destination: IpAddr) -> usize {
     sh_bucket(destination, 0, 0)
 }
@@ -45,7 +45,7 @@ fn mh_hash(key: u64, ip: IpAddr, port: u16, offset: usize) -> usize {
     siphash([key; 2], &[4 << 56 | u64::from(value)]) as u32 as usize
 }
 
-/// As [`sh_bucket`], with [`MH_BUCKETS`].
+/// Like [`sh_bucket`], for mh with its [`MH_BUCKETS`] buckets.
 pub fn mh_bucket(client: IpAddr, port: u16, offset: usize) -> usize {
     mh_hash(MH_KEY, client, port, offset) % MH_BUCKETS
 }
@@ -53,15 +53,15 @@ pub fn mh_bucket(client: IpAddr, port: u16, offset: usize) -> usize {
 /// A server, as [`hash_order`] needs it.
 #[derive(Clone, Copy, Debug)]
 pub struct HashMember {
-    /// Its address.
+    /// The server's address.
     pub address: SocketAddr,
-    /// Its current weight.
+    /// The server's current weight.
     pub weight: u32,
-    /// Its last weight other than 0; see [`mh_order`].
+    /// The server's last nonzero weight; see [`mh_order`].
     pub last_weight: u32,
 }
 
-/// The order of a service with these servers; empty if its scheduler does not hash.
+/// Builds the order for a service with these servers. It is empty if the scheduler does not hash.
 pub fn hash_order(service: &Service, servers: impl Iterator<Item = HashMember>) -> Vec<u16> {
     let (places, members): (Vec<u16>, Vec<HashMember>) =
         (0..).zip(servers).filter(|(_, server)| server.weight > 0 || !service.flags.third).unzip();
@@ -77,7 +77,7 @@ pub fn hash_order(service: &Service, servers: impl Iterator<Item = HashMember>) 
     order.into_iter().map(|member| places[usize::from(member)]).collect()
 }
 
-/// Each server in turn takes as many buckets as it weighs, and one where that is 0.
+/// Each server in turn takes as many buckets as its weight, or one bucket if its weight is 0.
 pub fn sh_order(weights: &[u32]) -> Vec<u16> {
     let turns = weights.iter().enumerate().cycle();
     turns.flat_map(|(place, weight)| (0..*weight.max(&1)).map(move |_| place as u16)).take(BUCKETS).collect()
@@ -88,8 +88,8 @@ pub fn dh_order(servers: usize) -> Vec<u16> {
     (0..servers as u16).cycle().take(BUCKETS).collect()
 }
 
-/// Maglev's table (Eisenbud and others, 2016). A server comes with the last weight other than 0 that it had since it was added,
-/// so that clients of the others stay where they are while it is quiesced. `is_inet6` is the service's family.
+/// Builds the Maglev table (Eisenbud and others, 2016). Each server is given with its last nonzero weight since it was added, so
+/// that the other servers' clients do not move while it is quiesced. `is_inet6` is the service's address family.
 pub fn mh_order(servers: &[(SocketAddr, u32)], is_inet6: bool) -> Vec<u16> {
     let weights = || servers.iter().map(|(_, weight)| *weight);
     let Some(most) = weights().max().filter(|most| *most > 0) else { return Vec::new() };
@@ -118,7 +118,7 @@ pub fn mh_order(servers: &[(SocketAddr, u32)], is_inet6: bool) -> Vec<u16> {
     order
 }
 
-/// ip_vs reads a server's address as one of its service's family, also behind a tunnel to the other one.
+/// ip_vs interprets a server's address in the service's address family, even if a tunnel leads to the other family.
 fn as_family(ip: IpAddr, is_inet6: bool) -> IpAddr {
     match ip {
         IpAddr::V6(ip) if !is_inet6 => ((ip.to_bits() >> 96) as u32).to_be_bytes().into(),

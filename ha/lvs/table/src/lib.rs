@@ -1,7 +1,8 @@
 //! The table of services and connections, and its schedulers.
 //!
-//! [`Table`] is the plane that needs nothing of the kernel. What another plane must decide in the same way is here as functions:
-//! the steps of TCP's states, the order of wrr, and the hashes and buckets of sh, dh and mh. All of it follows ip_vs of Linux 6.1.
+//! [`Table`] is the plane that needs no kernel support. The decisions that other planes must make identically are exported as
+//! functions: the TCP state transitions, the order of wrr, and the hashes and buckets of sh, dh and mh. All of this follows ip_vs
+//! in Linux 6.1.
 
 mod entries;
 mod flows;

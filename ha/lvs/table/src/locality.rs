@@ -1,4 +1,4 @@
-//! lblc and lblcr: which servers a destination has had.
+//! lblc and lblcr: remembers the servers that each destination has used.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -8,16 +8,16 @@ use lvs_model::SERVERS_MAX;
 use crate::real::Pool;
 
 const MINUTE_MS: u64 = 60_000;
-/// A destination that was not asked for is forgotten after it, and a set that did not change loses a server.
+/// After this time, an unused destination is forgotten, and an unchanged set loses one server.
 const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
-/// With more destinations than this, those go that were not asked for in six minutes.
+/// With more destinations than this, those unused for six minutes are evicted.
 const CROWD: usize = 16_384;
-/// More are not remembered.
+/// Maximum number of remembered destinations.
 const DESTINATIONS_MAX: usize = CROWD * 3 / 2;
 
 #[derive(Clone, Default)]
 struct Set {
-    /// The newest first; for lblc only one.
+    /// Newest first. With lblc there is only one server.
     servers: Vec<SocketAddr>,
     used_ms: u64,
     changed_ms: u64,
@@ -30,7 +30,7 @@ pub(crate) struct Locality {
 }
 
 impl Locality {
-    /// As much as a choice for `destination` depends on.
+    /// Copies the part of the state that a choice for `destination` depends on.
     pub fn part(&self, destination: IpAddr) -> Locality {
         let sets = self.sets.get(&destination).map(|set| (destination, set.clone())).into_iter().collect();
         Locality { sets, next_look_ms: self.next_look_ms }
@@ -89,7 +89,7 @@ impl Set {
         self.servers.iter().copied().filter_map(place)
     }
 
-    /// The first of those with the most load for their weight leaves.
+    /// Removes the server with the highest load relative to its weight, or the first such server on a tie.
     fn shrink(&mut self, pool: Pool<'_>, now_ms: u64) {
         let cross = |a, b| u128::from(pool.overhead(a)) * u128::from(pool.at(b).server.weight);
         let weighty = self.places(pool).filter(|place| pool.at(*place).server.weight > 0);
@@ -100,7 +100,7 @@ impl Set {
     }
 }
 
-/// It has more connections than it weighs, and another one less than half as many.
+/// Whether the server has more active connections than its weight, while another server has fewer than half of its own weight.
 fn should_share(pool: Pool<'_>, place: usize) -> bool {
     pool.at(place).active > pool.weight(place)
         && pool.open().any(|other| u64::from(pool.at(other).active) * 2 < pool.weight(other).into())

@@ -1,17 +1,17 @@
-//! What other directors hear of this table, and what it takes from them.
+//! The changes that this table sends to other directors, and the entries that it adopts from them.
 
 use lvs_model::{Changes, Connection, Server, State, Timeouts};
 
 use crate::entries::{Entry, Handle};
 use crate::table::Table;
 
-/// Changes that wait to be fetched.
+/// Maximum number of changes waiting to be fetched.
 pub const CHANGES_MAX: usize = 65_536;
 
-/// Whether an entry that lives `here` counts for more than what another director has `told` of its tuple.
+/// Whether the local entry `here` takes precedence over the entry `told` that another director sent for the same tuple.
 ///
-/// Who saw its packets last knows best, and what is left of a timeout says when that was. So a table that has outlasted its daemon,
-/// or a stream that has waited, revives nothing.
+/// The director that saw the connection's packets most recently wins, and the remaining timeout shows when that was. A table that
+/// outlived its daemon, or a delayed stream, therefore cannot revive old state.
 pub fn stays(here: &Connection, told: &Connection, timeouts: &Timeouts) -> bool {
     let is_same_server = (here.service, here.server) == (told.service, told.server);
     let idle_ms = |c: &Connection| i64::from(timeouts.of(c.state)) * 1000 - i64::from(c.expires_ms);
@@ -20,7 +20,8 @@ pub fn stays(here: &Connection, told: &Connection, timeouts: &Timeouts) -> bool 
         0 => !is_same_server,
         _ if here.is_adopted => false,
         left_ms if here.is_template => here.expires_ms > left_ms,
-        // In doubt it is not broken: also where the other one has longer timeouts.
+        // If in doubt, do not break the established connection. This includes the case that the other director has longer
+        // timeouts.
         _ if here.state == State::Established && !is_same_server => {
             !(0..idle_ms(here)).contains(&idle_ms(told))
         }
@@ -44,10 +45,10 @@ impl News {
 }
 
 impl Entry {
-    /// The others know it as it is now.
+    /// Records that the other directors have the entry's current state.
     fn told(&mut self, now_ms: u64) {
         self.told_until_ms = self.expires_ms;
-        // Before half of the time, with room for a timer that is late.
+        // Before half of the lifetime has passed, with a margin for a late timer.
         self.tell_at_ms = now_ms + self.expires_ms.saturating_sub(now_ms) * 3 / 8;
     }
 }
@@ -65,7 +66,7 @@ impl Table {
         }
     }
 
-    /// Puts an entry among the changes, if it is one that others hear of.
+    /// Queues an entry as a change, if it is synchronised to other directors.
     pub(crate) fn tell(&mut self, number: usize) {
         let (entry, Some(news)) = (&self.entries[number], &mut self.news) else { return };
         if !entry.is_shared || entry.is_adopted || entry.is_queued {
@@ -75,13 +76,14 @@ impl Table {
             news.changed.push(self.entries.handle(number));
             self.entries[number].is_queued = true;
         } else {
-            // A walk will tell it, and nobody knows with which time.
+            // A walk will announce the entry, with a lifetime that is not known here.
             self.entries[number].told_until_ms = 0;
             self.entries[number].tell_at_ms = 0;
         }
     }
 
-    /// Tells of an entry that lasts longer than the others think, if it is time. Says when it must be looked at again.
+    /// Announces an entry that will outlive the other directors' copies, if that is due. Returns when the entry must be examined
+    /// again.
     pub(crate) fn share(&mut self, number: usize, now_ms: u64) -> u64 {
         let Entry { expires_ms, told_until_ms, tell_at_ms, is_shared, is_adopted, .. } = self.entries[number];
         if self.news.is_some() && is_shared && !is_adopted && expires_ms > told_until_ms {
@@ -98,7 +100,7 @@ impl Table {
         self.entries.hasten(number, due_ms);
     }
 
-    /// Removes an entry before its time, here and at the others.
+    /// Removes an entry before it expires, here and on the other directors.
     pub(crate) fn finish(&mut self, number: usize) {
         if self.entries[number].is_shared && !self.entries[number].is_adopted {
             let ended = Connection { expires_ms: 0, ..self.connection(number, 0) };
@@ -111,7 +113,7 @@ impl Table {
         self.remove(number);
     }
 
-    /// Removes an entry whose time is over. The others know that time, unless they have yet to hear of it.
+    /// Removes an expired entry. The other directors know its expiry time, unless a change is still queued for them.
     pub(crate) fn forget(&mut self, number: usize) {
         if self.entries[number].is_queued { self.finish(number) } else { self.remove(number) }
     }
@@ -129,12 +131,12 @@ impl Table {
                 connections.push(self.connection(number, now_ms));
             }
         }
-        // The queue keeps its memory, so that packets need not get it again.
+        // Reuse the queue's memory, so that packets do not have to allocate it again.
         self.news = Some(News { changed, ..News::default() });
         Changes { connections, overflowed }
     }
 
-    /// False where it found no room.
+    /// Adopts a connection from another director. Returns false if the table has no space for it.
     pub(crate) fn take(&mut self, told: &Connection, now_ms: u64) -> bool {
         let expires_ms = now_ms + u64::from(told.expires_ms);
         if let Some(number) = self.entries.find(&told.tuple, told.is_template) {

@@ -3,24 +3,24 @@
 use lvs_model::{Counters, Server, ServerFigures, ServiceKey};
 use slab::Slab;
 
-/// What lc, wlc, lblc and lblcr take for a server's load.
+/// The load of a server, as lc, wlc, lblc and lblcr measure it.
 pub fn overhead(active: u32, inactive: u32) -> u64 {
     u64::from(active) * 257 + u64::from(inactive)
 }
 
-/// Whether `server` is overloaded with so many `connections`, active or not, if it `was` before.
+/// Whether `server` is overloaded with this many `connections`, active or inactive. `was` is its previous overload state.
 pub fn is_overloaded(server: &Server, was: bool, connections: u32) -> bool {
     let lower = if server.lower == 0 { server.upper - server.upper / 4 } else { server.lower };
     server.upper != 0 && connections >= if was { lower } else { server.upper }
 }
 
-/// It is kept after its removal, for as long as entries lead to it.
+/// A real server. It is retained after its removal for as long as entries refer to it.
 pub(crate) struct Real {
     pub key: ServiceKey,
-    /// Its service; none when it is removed.
+    /// The server's service, or `None` once the server is removed.
     pub service: Option<usize>,
     pub figures: ServerFigures,
-    /// The last weight other than 0, for mh.
+    /// The last nonzero weight, for mh.
     pub last_weight: u32,
 }
 
@@ -42,13 +42,13 @@ impl Real {
         self.service.is_none() && f.active == 0 && f.inactive == 0 && f.templates == 0
     }
 
-    /// Whether clients with a template still come to it.
+    /// Whether clients with a template are still sent to the server.
     pub fn holds_templates(&self) -> bool {
         self.service.is_some() && (self.figures.server.weight > 0 || self.figures.active > 0)
     }
 }
 
-/// The servers of a service, by their places in its list.
+/// The servers of a service, addressed by their index in its list.
 #[derive(Clone, Copy)]
 pub(crate) struct Pool<'a> {
     pub list: &'a [usize],
@@ -60,7 +60,7 @@ impl Pool<'_> {
         &self.reals[self.list[place]].figures
     }
 
-    /// 0 where it takes no new connections.
+    /// The server's weight, or 0 if it accepts no new connections.
     pub fn weight(&self, place: usize) -> u32 {
         let f = self.at(place);
         if f.is_overloaded { 0 } else { f.server.weight }
@@ -70,18 +70,18 @@ impl Pool<'_> {
         overhead(self.at(place).active, self.at(place).inactive)
     }
 
-    /// Those that take new connections.
+    /// The servers that accept new connections.
     pub fn open(&self) -> impl Iterator<Item = usize> {
         (0..self.list.len()).filter(|place| self.weight(*place) > 0)
     }
 
-    /// The first of `places` with the least `load` for its weight.
+    /// The first server in `places` with the least `load` relative to its weight.
     pub fn least(&self, places: impl Iterator<Item = usize>, load: impl Fn(usize) -> u64) -> Option<usize> {
         let cross = |a, b| u128::from(load(a)) * u128::from(self.at(b).server.weight);
         places.min_by(|a, b| cross(*a, *b).cmp(&cross(*b, *a)))
     }
 
-    /// What wlc takes.
+    /// The server that wlc chooses.
     pub fn least_loaded(&self) -> Option<usize> {
         self.least(self.open(), |place| self.overhead(place))
     }

@@ -1,4 +1,4 @@
-//! Which server gets a new connection.
+//! Chooses the server for a new connection.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -10,19 +10,20 @@ use crate::locality::Locality;
 use crate::real::{Pool, Real};
 use crate::wrr::Wrr;
 
-/// What the scheduler of a service remembers.
+/// The scheduler state of a service.
 #[derive(Default)]
 pub(crate) struct Memory {
-    /// Servers that rr has behind it.
+    /// Number of servers that rr has passed in the current round.
     passed: usize,
     wrr: Wrr,
-    /// Of sh, dh or mh; made for the first connection after a change, so that loading many servers makes it once.
+    /// The hash table of sh, dh or mh. It is built for the first connection after a change, so that loading many servers builds
+    /// it only once.
     order: Option<Vec<u16>>,
     locality: Locality,
 }
 
 impl Memory {
-    /// A server was put before the others.
+    /// Called when a server was inserted at the front of the list.
     pub fn added(&mut self) {
         self.passed += usize::from(self.passed > 0);
     }
@@ -31,7 +32,7 @@ impl Memory {
         self.passed -= usize::from(place < self.passed);
     }
 
-    /// After any change of the servers.
+    /// Called after any change to the servers.
     pub fn changed(&mut self, pool: Pool<'_>) {
         self.wrr.changed(&weights(pool));
         self.order = None;
@@ -47,7 +48,7 @@ impl Memory {
         Memory { passed: self.passed, wrr: self.wrr, order: self.order.clone(), locality }
     }
 
-    /// The server's place in the list.
+    /// Chooses a server, and returns its index in the list.
     pub fn pick(&mut self, service: &Service, pool: Pool<'_>, tuple: &Tuple, now_ms: u64) -> Option<usize> {
         let delay = |place| u64::from(pool.at(place).active) + 1;
         let heaviest = |place: &usize| Reverse(pool.weight(*place));
@@ -114,7 +115,7 @@ fn by_client(
     let (client, port) = (tuple.source.ip(), if service.flags.port { tuple.source.port() } else { 0 });
     let first = bucket(client, port, 0);
     open_in(order, pool, first).or_else(|| {
-        // Where all are down, no client is worth thousands of hashes.
+        // If all servers are down, avoid computing thousands of hashes per client.
         pool.open().next().filter(|_| service.flags.fallback)?;
         (0..order.len()).find_map(|n| open_in(order, pool, bucket(client, port, (first + n) % order.len())))
     })

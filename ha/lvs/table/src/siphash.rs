@@ -12,7 +12,7 @@ fn round(v: &mut [u64; 4]) {
     v[2] = v[2].rotate_left(32);
 }
 
-/// The last of `words` has the message's length in its top byte.
+/// The last of `words` must have the message's length in its top byte.
 pub(crate) fn siphash(key: [u64; 2], words: &[u64]) -> u64 {
     let mut v = [
         key[0] ^ u64::from_be_bytes(*b"somepseu"),

@@ -1,14 +1,14 @@
-//! How a director, which sees no sequence numbers and often only one direction, follows TCP.
+//! TCP state tracking for a director, which sees no sequence numbers and often only one direction.
 
 use lvs_model::{Direction, State, TcpFlags};
 
-/// Whether a connection in `state` counts as active; all others are inactive, those of UDP too.
+/// Whether a connection in `state` counts as active. All others are inactive, including UDP connections.
 pub fn is_active(state: State) -> bool {
     matches!(state, State::Established | State::SynSent | State::SynRecv | State::SynAck)
 }
 
-/// The state after a packet. `sees_replies`: the connection's way to forward translates. A new TCP connection begins in
-/// [`State::None`]. Of several flags the first of RST, SYN, FIN and ACK counts.
+/// Returns the state after a packet. `sees_replies` is true if the connection's forwarding method is a form of NAT. A new TCP
+/// connection starts in [`State::None`]. If several flags are set, the first of RST, SYN, FIN and ACK applies.
 pub fn next_state(state: State, direction: Direction, sees_replies: bool, flags: TcpFlags) -> State {
     if state == State::Udp {
         return state;

@@ -1,4 +1,4 @@
-//! Services, their servers, and the life of entries.
+//! Services, their servers, and the lifecycle of entries.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -17,11 +17,11 @@ use crate::real::{Pool, Real};
 use crate::scheduler::Memory;
 use crate::states::is_active;
 
-/// Places that one piece of a walk looks at.
+/// Number of slots that one chunk of a walk examines.
 const WALK_MAX: usize = 2048;
-/// Timers that one call of `tend` looks at.
+/// Maximum number of timers that one call of `tend` processes.
 const TEND_MAX: usize = 16_384;
-/// A template that still has connections when its time is over gets so much more.
+/// The extension for a template that still has connections when it expires.
 const HELD_MS: u64 = 60_000;
 
 pub(crate) fn millis(now: Mono) -> u64 {
@@ -31,7 +31,7 @@ pub(crate) fn millis(now: Mono) -> u64 {
 pub(crate) struct Virtual {
     pub service: Service,
     pub counters: Counters,
-    /// Its servers, the newest first.
+    /// The service's servers, newest first.
     pub list: Vec<usize>,
     pub memory: Memory,
 }
@@ -54,7 +54,8 @@ pub struct Table {
 }
 
 impl Table {
-    /// An empty one with `room` for connections and templates. `seed` keys its hash: a daemon takes a secret one.
+    /// Creates an empty table with `room` as its capacity for connections and templates. `seed` keys its hash, so a daemon must
+    /// use a secret value.
     pub fn new(room: u32, seed: u64) -> Table {
         let (room, mut random) = (room.min(CONNECTIONS_MAX), SeededRandom::new(seed));
         Table {
@@ -73,7 +74,7 @@ impl Table {
         }
     }
 
-    /// The director's own address towards each server: the source of full NAT where a service has no local addresses.
+    /// Sets the director's own address towards each server. Full NAT uses it as the source if a service has no local addresses.
     pub fn set_sources(&mut self, sources: BTreeMap<IpAddr, IpAddr>) {
         self.sources = sources;
     }
@@ -87,7 +88,7 @@ impl Table {
         &self.reals[self.entries[number].real as usize]
     }
 
-    /// The server, or a removed one in its place.
+    /// Finds the server, or creates a placeholder that counts as removed.
     pub(crate) fn real_for(&mut self, key: ServiceKey, server: Server) -> usize {
         let new = || self.reals.insert(Real::removed(key, server));
         *self.by_address.entry((key, server.address)).or_insert_with(new)
@@ -105,7 +106,7 @@ impl Table {
         memory.changed(Pool { list, reals: &self.reals });
     }
 
-    /// The count of its server that an entry is part of.
+    /// The counter of the entry's server that includes this entry.
     pub(crate) fn count_of(&mut self, number: usize) -> &mut u32 {
         let entry = &self.entries[number];
         let figures = &mut self.reals[entry.real as usize].figures;
@@ -134,7 +135,7 @@ impl Table {
         self.drop_if_unused(entry.real as usize);
     }
 
-    /// Makes a connection keep its client's template, where that leads to the same server.
+    /// Makes a connection reference its client's template, if the template has the same server.
     pub(crate) fn tie(&mut self, number: usize) {
         let entry = &self.entries[number];
         if entry.is_template || entry.template.is_some_and(|handle| self.entries.resolve(handle).is_some()) {
@@ -147,7 +148,7 @@ impl Table {
         }
     }
 
-    /// The template of the client of `tuple`, whether it holds or not.
+    /// Finds the template of the client of `tuple`, whether or not it is valid.
     pub(crate) fn template(&self, service: usize, tuple: &Tuple) -> Option<usize> {
         let service = &self.services[service].service;
         let tuple = Connection::template_tuple(&service.key, tuple.source.ip(), service.persistence?.mask);
@@ -159,7 +160,7 @@ impl Table {
         real.service == Some(service) && real.holds_templates() && !self.entries[template].has_lapsed(now_ms)
     }
 
-    /// Looks at so many timers at most.
+    /// Processes at most `timers` due timers.
     pub(crate) fn expire(&mut self, timers: usize, now_ms: u64) {
         for _ in 0..timers {
             let Some(number) = self.entries.due(now_ms) else { return };
@@ -178,7 +179,7 @@ impl Table {
 
     pub(crate) fn connection(&self, number: usize, now_ms: u64) -> Connection {
         let (entry, real) = (&self.entries[number], self.real_of(number));
-        // No time at all would mean that it was ended.
+        // A remaining time of 0 would mean that the connection was ended.
         let left_ms = match entry.expires_ms.saturating_sub(now_ms) {
             0 if entry.users > 0 => HELD_MS,
             left_ms => left_ms.max(1),

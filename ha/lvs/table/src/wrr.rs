@@ -1,25 +1,25 @@
-//! Weighted round robin: passes over the list, each for the servers that weigh at least its level.
+//! Weighted round robin. Each pass over the list picks the servers whose weight is at least the pass's level.
 
 pub(crate) fn gcd(a: u32, b: u32) -> u32 {
     if b == 0 { a } else { gcd(b, a % b) }
 }
 
-/// Where wrr stands. Levels go from `top` down to 1 in steps of `step`, and then begin again.
+/// The state of wrr. Levels go from `top` down to 1 in steps of `step`, and then start again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Wrr {
-    /// Servers that this pass has behind it.
+    /// Number of servers that the current pass has gone past.
     pub passed: usize,
-    /// Of this pass.
+    /// The level of the current pass.
     pub level: u32,
     /// The greatest common divisor of the weights.
     pub step: u32,
-    /// The first level; 0 where no server has a weight.
+    /// The first level, or 0 if no server has a weight.
     pub top: u32,
 }
 
 impl Wrr {
-    /// A server was added, changed (if only to what it was) or removed, or the scheduler is new: the pass begins again, at about
-    /// the level that it had.
+    /// Restarts the pass at about its previous level. Call this when a server is added, removed or set (even to the same values),
+    /// or when the scheduler is new.
     pub fn changed(&mut self, weights: &[u32]) {
         self.passed = 0;
         self.step = weights.iter().copied().fold(0, gcd).max(1);
@@ -31,7 +31,7 @@ impl Wrr {
         }
     }
 
-    /// The place of the next of `servers`. `weight` is 0 for one that is overloaded.
+    /// Returns the index of the next of `servers` servers. `weight` must return 0 for an overloaded server.
     pub fn pick(&mut self, servers: usize, weight: impl Fn(usize) -> u32) -> Option<usize> {
         if self.top == 0 {
             return None;
@@ -46,7 +46,7 @@ impl Wrr {
                 }
                 return None;
             }
-            // Levels that only overloaded servers reach are left out at once: there may be billions.
+            // Skip all levels that only overloaded servers reach in one step, because there may be billions.
             let next = if self.level > self.step { self.level - self.step } else { self.top };
             self.level = next.min((most - 1) / self.step * self.step + 1);
             found = first(0, self.level);
@@ -55,7 +55,8 @@ impl Wrr {
         found
     }
 
-    /// One whole cycle without overload, as levels and places. Its length is the sum of the weights by their divisor.
+    /// One full cycle without overload, as pairs of level and index. Its length is the sum of the weights divided by their
+    /// greatest common divisor.
     pub fn order(weights: &[u32]) -> impl Iterator<Item = (u32, usize)> {
         let mut wrr = Wrr::default();
         wrr.changed(weights);

@@ -1,5 +1,6 @@
-//! Packets are given back to the kernel as if they came by their interface again, so that the firewall, connection tracking and
-//! rp_filter see what they would have seen: the daemon writes a frame into the TAP device, where tc(8)'s mirred redirects it.
+//! Reinjects packets into the kernel as if they had arrived on their original interface again, so that the firewall, connection
+//! tracking and rp_filter see what they would normally have seen. The daemon writes a frame to the TAP device, and tc(8)'s mirred
+//! redirects it.
 
 use std::collections::BTreeSet;
 use std::io::{self, IoSlice};
@@ -15,14 +16,14 @@ use crate::divert::{TCA_INGRESS_REDIR, TCA_KIND, redirect};
 use crate::stamp::ETHERNET_BYTES;
 use crate::{about, unless};
 
-/// Filters at once, one for each interface.
+/// Maximum number of filters at a time. There is one per interface.
 const FILTERS_MAX: usize = 256;
-/// They are made anew after so long: somebody may have removed them, or their interface.
+/// The filters are recreated after this time, because they or their interface may have been removed.
 const FILTERS_FOR: Duration = Duration::from_secs(10);
 
 const INGRESS: u32 = 0xffff_0000;
 const TC_H_INGRESS: u32 = 0xffff_fff1;
-/// The frame's source address begins with the interface: so far before the IP header.
+/// The offset of the frame's source address from the IP header. The address starts with the interface index.
 const LINK_AT: i32 = -8;
 
 pub struct Back {
@@ -45,13 +46,13 @@ impl Back {
             filters: BTreeSet::new(),
             until: Mono::ZERO,
         };
-        // A kernel that cannot is found out now.
+        // Detect a kernel without the required features now.
         back.prepare(device.index, Mono::ZERO).map_err(about("tc's ingress, u32 and mirred"))?;
         back.until = Mono::ZERO;
         Ok(back)
     }
 
-    /// With a struct tcmsg of a handle, its parent and what else it says.
+    /// Sends a request with a `struct tcmsg` that holds a handle, its parent and the info field.
     fn ask(
         &self,
         kind: u16,
@@ -81,7 +82,8 @@ impl Back {
         Ok(())
     }
 
-    /// `packet` comes by `link`. If it `may_begin` a connection, the rules take it again once it has passed the `input` hook.
+    /// Reinjects `packet` as arriving on `link`. If it `may_begin` a connection, the rules capture it again after it has passed
+    /// the `input` hook.
     pub fn give(&mut self, link: u32, packet: &[u8], may_begin: bool, now: Mono) -> io::Result<()> {
         self.prepare(link, now)?;
         let kind = if packet.first().is_some_and(|first| first >> 4 == 4) {

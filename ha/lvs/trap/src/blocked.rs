@@ -1,7 +1,7 @@
-//! Finds the services whose new connections reach this host but not the scheduler, and says how to repair that.
+//! Finds the services whose new connections reach this host but not the scheduler, and explains how to repair that.
 //!
-//! At each [`Checkpoint`], the rules add the service of a first packet to a set whose elements expire. The last checkpoint that has
-//! seen a service shows which part of the host stops its packets.
+//! At each [`Checkpoint`], the rules add the service of a first packet to a set whose elements expire. The last checkpoint that
+//! has seen a service shows which part of the host stops its packets.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,7 +27,7 @@ pub enum Checkpoint {
     Routed,
     /// The end of `input`.
     Admitted,
-    /// It came back through `lo` instead of going to the daemon or a real server.
+    /// The packet came back through `lo` instead of going to the daemon or a real server.
     Returned,
 }
 

@@ -1,4 +1,5 @@
-//! With br_netfilter, the frames that a bridge only carries come to `prerouting` as if they were this machine's.
+//! Detects bridges. With br_netfilter, frames that a bridge merely forwards reach `prerouting` as if they were addressed to this
+//! host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -6,24 +7,24 @@ use std::path::Path;
 
 use netlink::{Message, Socket};
 
-/// It is there once br_netfilter is loaded. Each bridge has a switch of its own beside those in here.
+/// Exists once br_netfilter is loaded. Each bridge also has its own switch, in addition to those in this directory.
 const SWITCHES: &str = "/proc/sys/net/bridge";
-/// struct ifinfomsg
+/// The size of `struct ifinfomsg`.
 const HEADER_BYTES: usize = 16;
 
-/// What tells such frames from our own. Without br_netfilter or without a bridge it is empty.
+/// The data that distinguishes bridged frames from this host's own. It is empty without br_netfilter or without a bridge.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Bridges {
-    /// Their names, by index.
+    /// The bridges' names, by index.
     pub links: BTreeMap<u32, String>,
-    /// The machine's. Those of ports are left out: they come and go with guests and containers.
+    /// The host's MAC addresses. Those of bridge ports are omitted, because ports come and go with guests and containers.
     pub macs: BTreeSet<[u8; 6]>,
 }
 
 fn bridge(link: &Message) -> Option<(u32, String)> {
     let kind = link.attributes(HEADER_BYTES).nested(libc::IFLA_LINKINFO)?.text(libc::IFLA_INFO_KIND)?;
     let index = link.body.get(4..8)?.try_into().ok()?;
-    // nft has no way to write a name with a quote.
+    // nft cannot express a name that contains a quote.
     let name = link.attributes(HEADER_BYTES).text(libc::IFLA_IFNAME).filter(|name| !name.contains('"'))?;
     (kind == "bridge").then(|| (u32::from_ne_bytes(index), name.to_owned()))
 }

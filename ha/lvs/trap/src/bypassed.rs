@@ -11,9 +11,9 @@ use crate::sys;
 
 const NFT_MSG_GETCHAIN: u16 = 10 << 8 | 4;
 const NFT_MSG_GETRULE: u16 = 10 << 8 | 7;
-/// struct nfgenmsg
+/// The size of `struct nfgenmsg`.
 const HEADER_BYTES: usize = 4;
-/// Of chains and of rules.
+/// The table attribute of both chains and rules.
 const NFTA_TABLE: u16 = 1;
 const NFTA_CHAIN_NAME: u16 = 3;
 const NFTA_CHAIN_HOOK: u16 = 4;
@@ -26,10 +26,10 @@ const VERDICT_REGISTER: u32 = 0;
 
 const IPT_SO_GET_INFO: i32 = 64;
 const IPT_SO_GET_ENTRIES: i32 = 65;
-/// What the kernel gives a table of the old iptables at most.
+/// The kernel's size limit for a legacy iptables table.
 const LEGACY_BYTES_MAX: usize = 512 << 20;
 
-/// The names of a message's family and table, and of its chain.
+/// Returns the names of a message's family, table and chain.
 fn chain_of(message: &Message, name: u16) -> Option<[&str; 3]> {
     let family = match i32::from(*message.body.first()?) {
         libc::NFPROTO_INET => "inet",
@@ -55,7 +55,7 @@ enum Effect<'a> {
     Leads(&'a str),
 }
 
-/// An expression has its name first and its data second, and so have a verdict its code and its chain.
+/// In an expression, attribute 1 is the name and attribute 2 the data. In a verdict, they are the code and the chain.
 fn effect(expression: Fields<'_>, purpose: Purpose) -> Option<Effect<'_>> {
     let (name, is_filter) = (expression.text(1)?, purpose == Purpose::Filter);
     if !is_filter && ["masq", "nat"].contains(&name) {
@@ -68,7 +68,7 @@ fn effect(expression: Fields<'_>, purpose: Purpose) -> Option<Effect<'_>> {
         }
         "reject" | "queue" => true,
         "target" => matches!(data.text(1)?, "REJECT" | "NFQUEUE"),
-        // What a map of verdicts has is not looked at.
+        // A verdict map is assumed to be able to drop. Its contents are not inspected.
         "lookup" => data.u32(NFTA_LOOKUP_DREG)? == VERDICT_REGISTER,
         "immediate" => {
             let verdict = data.nested(2)?.nested(2)?;
@@ -82,7 +82,7 @@ fn effect(expression: Fields<'_>, purpose: Purpose) -> Option<Effect<'_>> {
     (may_drop && is_filter).then_some(Effect::Matches)
 }
 
-/// Those of nftables, as `inet filter input`.
+/// Lists the matching nftables chains, in the form `inet filter input`.
 pub fn chains(socket: &Socket, purpose: Purpose) -> io::Result<Vec<String>> {
     let chains = socket.dump(NFT_MSG_GETCHAIN, &[0; HEADER_BYTES])?;
     let hook =
@@ -119,7 +119,7 @@ pub fn chains(socket: &Socket, purpose: Purpose) -> io::Result<Vec<String>> {
     Ok(named.collect())
 }
 
-/// Whether INPUT of the table filter has any rule, or drops at its end. An entry's target follows so many bytes of it.
+/// Whether the filter table's INPUT chain has any rule or a drop policy. `entry_bytes` is the offset of the target in an entry.
 fn is_legacy_used(domain: AddressFamily, level: i32, entry_bytes: usize) -> Option<bool> {
     let socket = socket_with(domain, SocketType::DGRAM, SocketFlags::CLOEXEC, None).ok()?;
     let ask = |name, bytes: usize, size: u32| {
@@ -135,12 +135,12 @@ fn is_legacy_used(domain: AddressFamily, level: i32, entry_bytes: usize) -> Opti
     if first != last || size as usize > LEGACY_BYTES_MAX {
         return Some(true);
     }
-    // struct ipt_get_entries; the verdict follows a struct xt_entry_target, and is -1 for DROP.
+    // In the `struct ipt_get_entries`, the verdict follows a `struct xt_entry_target`, and is -1 for DROP.
     let entries = ask(IPT_SO_GET_ENTRIES, 40 + size as usize, size)?;
     Some(number(&entries, 40 + last as usize + entry_bytes + 32)? == u32::MAX)
 }
 
-/// Those of the old iptables. Asking for a table would make it: only those are looked at that are there.
+/// Lists the matching legacy iptables chains. Only existing tables are inspected, because querying a table would create it.
 pub fn legacy_chains() -> Vec<String> {
     let both = [
         ("ip", AddressFamily::INET, libc::IPPROTO_IP, 112),

@@ -1,4 +1,4 @@
-//! Which packets are to come to the daemon.
+//! Determines which packets are diverted to the daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -7,27 +7,28 @@ use std::time::Duration;
 use base::Mono;
 use lvs_model::{ALL_SERVERS_MAX, Family, Protocol, Server, Service, ServiceKey};
 
-/// For how long the replies of a server are still caught after it has left the table: untranslated, a client would reset them.
+/// How long a server's replies are still captured after it has left the table. A client would reset an untranslated reply.
 const LINGER: Duration = Duration::from_secs(900);
-/// The same for the packets of a service, which the kernel would reset: a reload by `ipvsadm -C` and `-R` takes all away for a moment.
+/// The same for a service's packets, which the kernel would reset. A reload with `ipvsadm -C` and `-R` briefly removes all
+/// services.
 const SERVICE_LINGER: Duration = Duration::from_secs(60);
 const LINGERING_MAX: usize = 4 * ALL_SERVERS_MAX;
 
-/// Port 0 stands for all.
+/// A protocol and an address. Port 0 matches all ports.
 pub type End = (Protocol, SocketAddr);
 
-/// What of a table concerns the trap.
+/// The parts of a table that matter to the trap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Catch {
     pub services: BTreeSet<End>,
     pub marks: BTreeSet<(Family, u32)>,
-    /// Those whose replies pass the director.
+    /// The servers whose replies pass through the director.
     pub servers: BTreeSet<End>,
-    /// Of services and servers.
+    /// The address families of the services and servers.
     pub families: BTreeSet<Family>,
 }
 
-/// Of a set, those that have left the table, and when.
+/// The members of a set that have left the table, and when they left.
 struct Left<T>(BTreeMap<T, Mono>);
 
 impl<T> Default for Left<T> {
@@ -37,7 +38,7 @@ impl<T> Default for Left<T> {
 }
 
 impl<T: Copy + Ord> Left<T> {
-    /// Adds to `new` what only `old` has.
+    /// Adds to `new` the members that only `old` has, so that they linger.
     fn keep(&mut self, old: &BTreeSet<T>, new: &mut BTreeSet<T>, now: Mono) {
         self.0.retain(|one, _| !new.contains(one));
         for one in old.difference(new) {
@@ -56,7 +57,7 @@ impl<T: Copy + Ord> Left<T> {
         });
     }
 
-    /// Whether some have gone from `set`.
+    /// Removes expired members from `set`, and returns whether there were any.
     fn expire(&mut self, set: &mut BTreeSet<T>, linger: Duration, now: Mono) -> bool {
         let before = set.len();
         self.0.retain(|one, since| now.since(*since) < linger || !set.remove(one));
@@ -64,7 +65,7 @@ impl<T: Copy + Ord> Left<T> {
     }
 }
 
-/// Follows a table.
+/// Tracks which packets to capture as a table changes.
 #[derive(Default)]
 pub struct Catcher {
     pub catch: Catch,
@@ -92,7 +93,7 @@ impl Catcher {
                 new.families.insert(Family::of(address.ip()));
                 let port = if address.port() == 0 { service.key.port() } else { address.port() };
                 let ends = protocols.iter().map(|protocol| (*protocol, SocketAddr::new(address.ip(), port)));
-                // Connections keep the way that they began with.
+                // Existing connections keep their original forwarding method.
                 new.servers
                     .extend(ends.filter(|end| forward.translates() || self.catch.servers.contains(end)));
             }
@@ -110,7 +111,7 @@ impl Catcher {
         new
     }
 
-    /// Whether the catch has changed.
+    /// Sets the whole table. Returns whether the set of captured packets has changed.
     pub fn set(&mut self, table: &[(Service, Vec<Server>)], now: Mono) -> bool {
         let mut new = self.needed_for(table);
         self.services.keep(&self.catch.services, &mut new.services, now);
@@ -121,7 +122,7 @@ impl Catcher {
         std::mem::replace(&mut self.catch, new) != self.catch
     }
 
-    /// Whether the catch has changed.
+    /// Expires lingering members. Returns whether the set of captured packets has changed.
     pub fn tend(&mut self, now: Mono) -> bool {
         self.services.expire(&mut self.catch.services, SERVICE_LINGER, now)
             | self.marks.expire(&mut self.catch.marks, SERVICE_LINGER, now)

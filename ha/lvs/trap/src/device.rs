@@ -18,19 +18,20 @@ use crate::{about, divert, sys, unless};
 
 /// The device through which packets come to the daemon.
 pub const NAME: &str = "plinth-lvs";
-/// The most that a TAP device takes.
+/// The largest MTU that a TAP device accepts.
 const MTU: u32 = 65_521;
-/// Packets that wait for the daemon.
+/// Maximum number of packets queued for the daemon.
 const QUEUE_MAX: u32 = 4096;
-/// The routing table for replies of servers on a loopback address, and the place of the rules that lead to it.
+/// The number of the routing table for replies from servers on a loopback address, and the priority of the rules that select it.
 const ROUTES: u32 = 19_542;
-/// The kernel learns no path's MTU for a route that a port has chosen: with a locked one, packets are small and may be cut.
+/// The kernel does not learn the path MTU for a route that is selected by port. With a locked MTU, packets are small and may be
+/// fragmented.
 const LOOPBACK_MTU: u32 = 1280;
-/// A program that is just being started has the last daemon's descriptor for a moment.
+/// Attaching is retried, because a program that is just being spawned briefly holds the previous daemon's descriptor.
 const ATTACH_TRIES_MAX: u32 = 100;
 const ATTACH_PAUSE: Duration = Duration::from_millis(20);
 
-/// struct rtmsg, struct fib_rule_hdr
+/// The size of `struct rtmsg` and `struct fib_rule_hdr`.
 const HEADER_BYTES: usize = 12;
 const RTAX_LOCK: u16 = 1;
 const RTAX_MTU: u16 = 2;
@@ -40,7 +41,8 @@ const FRA_TABLE: u16 = 15;
 const FRA_SPORT_RANGE: u16 = 23;
 const FR_ACT_TO_TBL: u8 = 1;
 
-/// The destination of probes into the device. Nobody has this address (RFC 7600), and the device asks for none.
+/// The destination of probes sent into the device. No host has this address (RFC 7600), and the device does no address
+/// resolution.
 pub fn gateway(family: Family) -> IpAddr {
     match family {
         Family::Inet => Ipv4Addr::new(192, 0, 0, 8).into(),
@@ -48,7 +50,7 @@ pub fn gateway(family: Family) -> IpAddr {
     }
 }
 
-/// Of the device alone.
+/// Sets a sysctl for the TAP device only.
 fn set_sysctl(family: &str, name: &str, value: &str) -> io::Result<()> {
     let path = format!("/proc/sys/net/{family}/conf/{NAME}/{name}");
     match fs::read_to_string(&path) {
@@ -76,14 +78,14 @@ fn attach() -> io::Result<OwnedFd> {
 pub struct Device {
     pub tap: Arc<OwnedFd>,
     pub index: u32,
-    /// Nobody else knows it: the device is on no network.
+    /// No other host knows this address, because the device is on no network.
     pub mac: [u8; 6],
     kernel: Kernel,
     socket: Socket,
 }
 
 impl Device {
-    /// Makes it, or takes that of an earlier daemon.
+    /// Creates the device, or takes over an earlier daemon's device.
     pub fn open() -> io::Result<Device> {
         let (kernel, socket) = (Kernel::open()?, Socket::open(Protocol::Route)?);
         let find = || io::Result::Ok(kernel.links()?.into_iter().find(|link| link.name == NAME));
@@ -91,7 +93,7 @@ impl Device {
         let tap = Arc::new(attach()?);
         let link = find()?.ok_or_else(|| io::Error::other(format!("the device {NAME} was taken away")))?;
         let device = Device { tap, index: link.index, mac: link.mac.unwrap_or_default(), kernel, socket };
-        // udev replaces an address that nobody has set.
+        // Set the MAC address explicitly, because udev replaces an address that was not set.
         device.raise(if is_new {
             Attributes::new().bytes(libc::IFLA_ADDRESS, &device.mac)
         } else {
@@ -111,7 +113,7 @@ impl Device {
         self.change(libc::RTM_SETLINK, (libc::IFF_UP | libc::IFF_NOARP) as u32, &all).map_err(about(NAME))
     }
 
-    /// Whether it is still the one that was opened. It is brought up again if it was down.
+    /// Returns whether the device is still the one that was opened, and brings it up again if it was down.
     pub fn tend(&self) -> io::Result<bool> {
         let link = match self.kernel.link(self.index) {
             Err(e) if e.raw_os_error() == Some(libc::ENODEV) => return Ok(false),
@@ -124,18 +126,18 @@ impl Device {
         Ok(link.mac == Some(self.mac))
     }
 
-    /// Those of its network namespace.
+    /// The bridges in the device's network namespace.
     pub fn bridges(&self) -> io::Result<Bridges> {
         Bridges::find(&self.socket)
     }
 
-    /// Makes routes and routing rules what `catch` needs.
+    /// Sets up the routes and routing rules that `catch` needs.
     pub fn route(&self, catch: &Catch) -> io::Result<()> {
         if catch.families.contains(&Family::Inet6) {
             set_sysctl("ipv6", "disable_ipv6", "0")?;
             self.add_route(libc::AF_INET6, &octets(gateway(Family::Inet6)), libc::RT_TABLE_MAIN.into())?;
         }
-        // The kernel routes nothing from 127.0.0.1 to a client, unless it is into a device that allows it.
+        // The kernel routes nothing from 127.0.0.1 to a client, except through a device that allows it.
         let ends =
             catch.servers.iter().map(|(_, end)| end).filter(|end| end.is_ipv4() && end.ip().is_loopback());
         let sources: BTreeSet<_> = ends.map(|end| (octets(end.ip()), end.port() % u16::MAX)).collect();
@@ -175,7 +177,8 @@ impl Device {
         rules.retain(|rule| {
             [FRA_TABLE, FRA_PRIORITY].map(|kind| rule.attributes(HEADER_BYTES).u32(kind)) == [Some(ROUTES); 2]
         });
-        // A question without a port takes away any rule of that address: what is lacking afterwards is added again.
+        // A delete request without a port removes any rule for that address, so any rule that is missing afterwards is added
+        // again.
         let stale: Vec<_> = rules.iter().filter(|rule| !sources.contains(&source_of(rule))).collect();
         for rule in &stale {
             unless(libc::ENOENT, self.socket.ask(libc::RTM_DELRULE, 0, &rule.body))?;
@@ -194,7 +197,7 @@ impl Device {
         Ok(())
     }
 
-    /// Takes it away, with what leads to it.
+    /// Removes the device, and the rules and filter that lead to it.
     pub fn remove(&self) -> io::Result<()> {
         self.set_rules(&BTreeSet::new())?;
         divert::remove(&self.socket).map_err(about("the tc filter on lo"))?;

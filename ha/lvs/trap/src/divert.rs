@@ -19,7 +19,7 @@ const TCA_U32_ACT: u16 = 7;
 const TCA_MIRRED_PARMS: u16 = 2;
 const TC_U32_TERMINAL: u8 = 1;
 const TC_ACT_STOLEN: u32 = 4;
-/// struct tcmsg
+/// The size of `struct tcmsg`.
 const HEADER_BYTES: usize = 20;
 const LOOPBACK_INDEX: u32 = 1;
 const CLSACT: u32 = 0xffff_fff1;

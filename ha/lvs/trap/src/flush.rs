@@ -13,11 +13,11 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
 const NFNLGRP_NFTABLES: u32 = 7;
 const NFT_MSG_DELTABLE: u16 = 10 << 8 | 2;
 
-/// A subscription to the changes of nftables in the caller's network namespace.
+/// A subscription to nftables changes in the caller's network namespace.
 pub struct FlushWatcher(OwnedFd);
 
 impl FlushWatcher {
-    /// Subscribes.
+    /// Opens the subscription.
     pub fn open() -> io::Result<FlushWatcher> {
         let socket =
             socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(NETFILTER))?;

@@ -1,4 +1,4 @@
-//! Packets that the daemon forwards itself: how they get from the kernel's stack to the forwarder, and out again.
+//! Moves the packets that the daemon forwards itself from the kernel's stack to the forwarder, and out again.
 //!
 //! ```text
 //!   input: first packets ──────────────┐ dup        mirred                ┌─▶ raw socket: to a server, to a client
@@ -6,15 +6,16 @@
 //!   output: clients and servers here ──┘                                  └─▶ TAP, mirred: in again by its own interface
 //! ```
 //!
-//! Why so:
+//! Design notes:
 //!
-//! - Rules of nftables see the firewall's marks and verdicts, and the machine's own packets; AF_PACKET sees none of these. Not every
-//!   kernel has queues of netfilter. A routing rule would need `ip_forward`, and comes after the machine's own addresses.
-//! - For a device without offloads the kernel cuts merged packets and finishes checksums.
-//! - The rules drop what they have copied, and they and the device stay: while there is no daemon, nobody answers with a reset.
-//! - Whoever speaks to a real server directly is noted by the rules, and gets its replies without the daemon.
-//! - A first packet is tracked but never confirmed, as with ip_vs. All other packets of services are untracked, so neither masquerading
-//!   nor half-seen connections interfere with them.
+//! - nftables rules see the firewall's marks and verdicts, and the host's own packets, while AF_PACKET sees none of these. Not
+//!   every kernel has netfilter queues. A routing rule would need `ip_forward`, and applies after the host's own addresses.
+//! - For a device without offloads, the kernel segments merged packets and completes checksums.
+//! - The rules drop the packets that they have copied, and both the rules and the device outlive the daemon. While no daemon
+//!   runs, no packet is therefore answered with a reset.
+//! - The rules record clients that connect to a real server directly, and those clients get their replies without the daemon.
+//! - A first packet is tracked but never confirmed, as with ip_vs. All other packets of services are untracked, so neither
+//!   masquerading nor half-seen connections interfere with them.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -54,14 +55,14 @@ pub use crate::flush::FlushWatcher;
 use crate::nft::Nft;
 use crate::pump::{Closed, Pump};
 
-/// For how long a packet that the firewall has refused is a problem.
+/// How long a packet that the firewall rejected is reported as a problem.
 const REMEMBERED: Duration = Duration::from_secs(10);
-/// For how long rules that look the same are not written again, though somebody has changed something.
+/// How long rules that appear intact are not rewritten, even though another program has changed the ruleset.
 const TRUSTED: Duration = Duration::from_secs(30);
 const BLOCKED: &str = "the firewall's output chain drops the director's packets: begin it with `ct state untracked accept` (iptables: `-m conntrack --ctstate UNTRACKED -j ACCEPT`)";
 const RIGHTS: &str = "; a director's plinthd runs as root, with CAP_NET_ADMIN and CAP_NET_RAW";
 
-/// Says what an error is about.
+/// Adds context to an error.
 fn about(what: &str) -> impl Fn(io::Error) -> io::Error {
     move |e| {
         let hint = if e.raw_os_error() == Some(libc::EPERM) { RIGHTS } else { "" };
@@ -69,48 +70,49 @@ fn about(what: &str) -> impl Fn(io::Error) -> io::Error {
     }
 }
 
-/// The error `number` is none.
+/// Treats the error `number` as success.
 fn unless<T>(number: i32, result: io::Result<T>) -> io::Result<()> {
     result.map(drop).or_else(|e| if e.raw_os_error() == Some(number) { Ok(()) } else { Err(e) })
 }
 
-/// What has become of the packets that came to the daemon, since it has its device. A datagram in fragments is one in all but the first.
+/// Statistics for the packets that reached the daemon since it opened its device. A fragmented datagram counts as one packet in
+/// all but the first counter.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct View {
-    /// They came.
+    /// Number of packets received.
     pub received: u64,
-    /// What the forwarder did with them.
+    /// What the forwarder did with the packets.
     #[serde(flatten)]
     pub counts: Counts,
-    /// The kernel did not take them.
+    /// Number of packets that the kernel refused to send.
     pub unsent: u64,
-    /// How often the rules or the device were gone, and were made again.
+    /// How often the rules or the device had disappeared and were recreated.
     pub repairs: u64,
-    /// The admin's input chains that can drop, and that the packets of services do not come to: `inet filter input`.
+    /// The administrator's input chains that can drop, but that the packets of services bypass, such as `inet filter input`.
     pub passed_chains: Vec<String>,
     /// The administrator's source NAT chains, which do not apply to packets for real servers: `ip nat POSTROUTING`.
     pub source_nat_chains: Vec<String>,
-    /// What is not as it should be.
+    /// Current problems.
     pub problems: Vec<String>,
 }
 
-/// Leads the packets of services to the daemon, and forwards them as a plane says. When it is dropped, the kernel drops them.
-/// It belongs to the network namespace of the thread that calls it.
+/// Diverts the packets of services to the daemon, and forwards them as a plane decides. After the trap is dropped, the kernel
+/// drops those packets. The trap operates in the calling thread's network namespace.
 pub struct Trap {
     plane: Shared,
     scheduling: Scheduling,
     closed: Closed,
     nft: Nft,
-    /// None while it cannot be made again.
+    /// `None` while the device cannot be recreated.
     open: Option<(Pump, Device)>,
-    /// None: the rules are those of an earlier daemon.
+    /// `None` while the rules are those of an earlier daemon.
     catcher: Option<Catcher>,
-    /// As the rules have them.
+    /// The bridges that the current rules refer to.
     bridges: Bridges,
-    /// That of the kernel's rules when ours were written; none: they are to be written.
+    /// The kernel's ruleset generation when our rules were written, or `None` if they need to be written.
     generation: Option<u32>,
-    /// The handles of ours, and when they were written.
+    /// The handles of our rules, and when they were written.
     written: Option<(Vec<u64>, Mono)>,
     repairs: u64,
     passed_chains: Vec<String>,
@@ -119,7 +121,7 @@ pub struct Trap {
 }
 
 impl Trap {
-    /// Takes over what an earlier daemon has left, or makes the device. No rule changes before [`Self::set`].
+    /// Takes over an earlier daemon's state, or creates the device. No rule changes until [`Self::set`] is called.
     pub fn start(plane: Shared, scheduling: Scheduling) -> io::Result<Trap> {
         let mut trap = Trap {
             plane,
@@ -147,7 +149,8 @@ impl Trap {
         Ok(())
     }
 
-    /// From its return on, the packets of these services come, and the replies of their servers. After an error [`Self::tend`] tries again.
+    /// Once this returns, the packets of these services and the replies of their servers are captured. After an error,
+    /// [`Self::tend`] retries.
     pub fn set(&mut self, table: &[(Service, Vec<Server>)]) -> io::Result<()> {
         if self.catcher.get_or_insert_default().set(table, clock::now()) {
             self.generation = None;
@@ -192,7 +195,7 @@ impl Trap {
         nft.run(&rules::removal()).map(|()| true)
     }
 
-    /// Makes again what somebody has taken away; each second.
+    /// Recreates anything that another program has removed. Call this once per second.
     pub fn tend(&mut self) {
         if self.catcher.as_mut().is_some_and(|catcher| catcher.tend(clock::now())) {
             self.generation = None;
@@ -221,14 +224,14 @@ impl Trap {
         let (Some((_, device)), Some(Catcher { catch, .. })) = (&self.open, &self.catcher) else {
             return Ok(());
         };
-        // What cannot be routed must not keep the other services from being caught.
+        // A routing error must not keep the other services from being captured.
         let routed = device.route(catch);
-        // A list that changes while it is read is asked for again in a second.
+        // If the list of links changes while it is read, it is read again in a second.
         if let Some(bridges) = device.bridges().ok().filter(|bridges| *bridges != self.bridges) {
             (self.bridges, self.generation) = (bridges, None);
         }
         let before = self.nft.generation()?;
-        // Most changes are to the rules of others. One to a set of ours alone is mended a little later.
+        // Most changes are to other programs' rules. A change that affects only one of our sets is repaired a little later.
         let is_intact = |(handles, at): &(Vec<u64>, Mono)| {
             clock::now().since(*at) < TRUSTED && self.nft.handles().is_ok_and(|now| now == *handles)
         };
@@ -241,7 +244,7 @@ impl Trap {
                 );
             }
             let text = rules::text(catch, device.mac, &self.bridges, self.scheduling);
-            // Tables of another version, or for another device, cannot be changed into these.
+            // Tables from another version, or for another device, cannot be updated in place.
             self.nft.run(&text).or_else(|_| self.nft.run(&(rules::removal() + &text)))?;
             self.generation = Some(before.wrapping_add(1));
             let handles = self.nft.handles().ok().filter(|_| self.nft.generation().ok() == self.generation);
@@ -295,7 +298,7 @@ impl Trap {
         Ok(services.filter_map(explain).take(REPORTED_MAX).collect())
     }
 
-    /// Its counters and problems.
+    /// The trap's counters and problems.
     pub fn view(&self) -> View {
         let mut problems = Vec::from_iter(self.problem.clone());
         let Some((pump, _)) = &self.open else {
@@ -317,7 +320,7 @@ impl Trap {
         }
     }
 
-    /// Takes rules and device out of the kernel, also those of an earlier daemon.
+    /// Removes the rules and the device from the kernel, including those of an earlier daemon.
     pub fn close(self) -> io::Result<()> {
         self.nft.run(&rules::removal())?;
         let Some((pump, device)) = self.open else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! The kernel's packet filter: nft(8) changes it, and netlink says whether somebody has.
+//! Access to nftables: nft(8) makes changes, and netlink detects changes by other programs.
 
 use std::collections::HashMap;
 use std::io;
@@ -25,13 +25,13 @@ const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
 const NFTA_SET_ELEM_KEY: u16 = 1;
 const NFTA_DATA_VALUE: u16 = 1;
 const NFTA_GEN_ID: u16 = 1;
-/// struct nfgenmsg
+/// The size of `struct nfgenmsg`.
 const HEADER_BYTES: usize = 4;
 
 pub struct Nft {
     program: PathBuf,
     socket: Socket,
-    /// [`bypassed::chains`] by purpose, and the generation that had them.
+    /// The cached results of [`bypassed::chains`] by purpose, each with the generation that it was read at.
     bypassed: HashMap<u32, (Vec<String>, Option<u32>)>,
 }
 
@@ -49,7 +49,7 @@ impl Nft {
         })
     }
 
-    /// All of `input` at once, or nothing of it.
+    /// Applies `input` atomically.
     pub fn run(&self, input: &str) -> io::Result<()> {
         let (limit, output_bytes_max) = (Duration::from_secs(60), 64 << 20);
         let program = Program {
@@ -71,24 +71,24 @@ impl Nft {
         )))
     }
 
-    /// It grows by one with each change of anybody's rules.
+    /// The ruleset generation, which increases by one with each change by any program.
     pub fn generation(&self) -> io::Result<u32> {
         let answers = self.socket.ask(NFT_MSG_GETGEN, 0, &[0; HEADER_BYTES])?;
         let generation = answers.iter().find_map(|answer| answer.attributes(HEADER_BYTES).u32(NFTA_GEN_ID));
         generation.map(u32::from_be).ok_or_else(|| io::Error::other("nftables tells no generation"))
     }
 
-    /// What tells our rules from any that were written before or after them.
+    /// The handles that distinguish our rules from any written before or after them.
     pub fn handles(&self) -> io::Result<Vec<u64>> {
         let name = Attributes::new().text(NFTA_TABLE_NAME, TABLE);
         let mut rules = Vec::new();
-        // The kernel ends such a list with the first table of that name.
+        // Query each family separately, because the kernel ends such a dump after the first table with that name.
         for family in [libc::NFPROTO_IPV4, libc::NFPROTO_IPV6, libc::NFPROTO_NETDEV] {
             rules.extend(
                 self.socket.dump(NFT_MSG_GETRULE, &[&[family as u8, 0, 0, 0], name.as_bytes()].concat())?,
             );
         }
-        // Those of rules begin anew in a table that is made anew.
+        // Include the table handles, because rule handles restart in a recreated table.
         let tables = self.socket.dump(NFT_MSG_GETTABLE, &[0; HEADER_BYTES])?;
         let tables = tables.iter().map(|table| table.attributes(HEADER_BYTES));
         let ours = tables.filter(|table| table.text(NFTA_TABLE_NAME) == Some(TABLE));
@@ -114,7 +114,7 @@ impl Nft {
         Ok(lists.flatten().filter_map(|(_, element)| key(element)).collect())
     }
 
-    /// See [`bypassed`].
+    /// Lists the chains that [`bypassed`] finds for `purpose`.
     pub fn bypassed(&mut self, purpose: Purpose) -> io::Result<Vec<String>> {
         let generation = Some(self.generation()?);
         let cached = self.bypassed.entry(purpose as u32).or_default();
@@ -125,7 +125,7 @@ impl Nft {
         Ok([cached.0.clone(), legacy].concat())
     }
 
-    /// Whether the one of our tables is there that always is.
+    /// Whether our netdev table exists. It is the only table that is always created.
     pub fn has_table(&self) -> bool {
         let name = Attributes::new().text(NFTA_TABLE_NAME, TABLE);
         let question = [&[libc::NFPROTO_NETDEV as u8, 0, 0, 0], name.as_bytes()].concat();

@@ -1,4 +1,4 @@
-//! The way out: raw sockets, whose packets the kernel routes to the address that is named, whatever their header says.
+//! The output path: raw sockets, whose packets the kernel routes to the given address regardless of their header.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,12 +19,12 @@ use crate::stamp::SENT;
 use crate::sys::Leaving;
 use crate::{about, sys};
 
-/// Packets that wait for a dead neighbour count against it, and must leave room for the others.
+/// Packets that wait for a dead neighbour count against the buffer, and must leave space for other packets.
 const SEND_BUFFER_BYTES: usize = 32 << 20;
-/// Routes that are remembered.
+/// Maximum number of cached routes.
 const WAYS_MAX: usize = 8192;
 const DISCARD_PORT: u16 = 9;
-/// For experiments (RFC 3692).
+/// A protocol number reserved for experiments (RFC 3692).
 const PROBE_PROTOCOL: u8 = 253;
 
 fn raw(family: Family) -> io::Result<OwnedFd> {
@@ -41,13 +41,13 @@ fn raw(family: Family) -> io::Result<OwnedFd> {
     } else {
         sys::set_option(&socket, libc::IPPROTO_IPV6, libc::IPV6_FREEBIND, 1)?;
     }
-    // Root of a container gets only what the machine allows everybody.
+    // Root in a container is limited to what the host allows any user.
     sockopt::set_socket_send_buffer_size_force(&socket, SEND_BUFFER_BYTES)
         .or_else(|_| sockopt::set_socket_send_buffer_size(&socket, SEND_BUFFER_BYTES))?;
     Ok(socket)
 }
 
-/// Whether the firewall's output chain drops what is on its way into the device `link`.
+/// Whether the firewall's output chain drops packets that are sent to the device `link`.
 pub fn is_blocked(family: Family, link: u32) -> io::Result<bool> {
     let (socket, to) = (raw(family)?, gateway(family));
     sys::set_option(&socket, libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX, link)?;
@@ -57,7 +57,7 @@ pub fn is_blocked(family: Family, link: u32) -> io::Result<bool> {
 
 pub struct Out {
     v4: OwnedFd,
-    /// None on a machine without IPv6.
+    /// `None` on a host without IPv6.
     v6: Option<OwnedFd>,
 }
 
@@ -70,7 +70,7 @@ impl Out {
         Ok(Out { v4: raw(Family::Inet).map_err(about("a raw socket"))?, v6 })
     }
 
-    /// Sends each packet the way to its address, and tells `failed` of each that the kernel does not take.
+    /// Sends each packet along the route to its address, and calls `failed` for each packet that the kernel rejects.
     pub fn send(&self, packets: &[Leaving<'_>], failed: &mut dyn FnMut(io::Error)) {
         for run in packets.chunk_by(|a, b| a.to.is_ipv4() == b.to.is_ipv4()) {
             match if run[0].to.is_ipv4() { Some(&self.v4) } else { self.v6.as_ref() } {
@@ -81,7 +81,7 @@ impl Out {
     }
 }
 
-/// Netlink tells no route from an address that the machine lacks; a socket does, which sends nothing.
+/// Netlink cannot look up a route from an address that the host does not have, so this uses a socket that sends nothing.
 fn mtu_between(from: IpAddr, to: IpAddr, mark: u32) -> io::Result<u32> {
     let (domain, level, name) = match from {
         IpAddr::V4(_) => (AddressFamily::INET, libc::IPPROTO_IP, libc::IP_TRANSPARENT),
@@ -95,10 +95,10 @@ fn mtu_between(from: IpAddr, to: IpAddr, mark: u32) -> io::Result<u32> {
     Ok(if from.is_ipv4() { sockopt::ip_mtu(&socket) } else { sockopt::ipv6_mtu(&socket) }?)
 }
 
-/// The kernel's routes, as they were when they were asked for.
+/// A cache of the kernel's routes.
 pub struct Routes {
     kernel: Kernel,
-    /// By source and mark, which only replies have, and by destination.
+    /// Keyed by source and mark, which only replies have, and by destination.
     known: HashMap<(Option<(IpAddr, u32)>, IpAddr), Way>,
     mark: u32,
 }
@@ -138,7 +138,7 @@ impl Ways for Routes {
     }
 
     fn back(&mut self, source: IpAddr, ip: IpAddr) -> Option<Way> {
-        // A client on this machine is reached as any other.
+        // A client on this host is reached like any other client.
         let mark = self.mark;
         let ask = |_: &Kernel| {
             Some(Way { source, mtu: mtu_between(source, ip, mark).ok()? as usize, is_local: false })

@@ -1,4 +1,4 @@
-//! The thread that takes packets from the device, through the forwarder, and out again.
+//! The thread that reads packets from the device, passes them through the forwarder, and sends them out.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,11 +23,11 @@ use crate::out::{Out, Routes};
 use crate::stamp::{self, ETHERNET_BYTES, Stamp};
 use crate::sys::Leaving;
 
-/// Packets for one turn at the plane's lock.
+/// Maximum number of packets per acquisition of the plane's lock.
 const BATCH_MAX: usize = 64;
 const FRAME_BYTES_MAX: usize = ETHERNET_BYTES + 0xffff;
 const BUFFER_BYTES: usize = 4 * FRAME_BYTES_MAX;
-/// How often routes are forgotten.
+/// How often the route cache is cleared.
 const TEND: Duration = Duration::from_secs(1);
 
 /// The services that take no new connections; see [`crate::Trap::set_closed`].
@@ -54,12 +54,12 @@ impl Flows for WithClosed<'_> {
     }
 }
 
-/// What a pump has done.
+/// A pump's counters.
 #[derive(Debug, Default)]
 pub struct Tally {
     pub received: u64,
     pub unsent: u64,
-    /// Why the last of those was not, and when.
+    /// The most recent send error, and its time.
     pub failure: Option<(io::Error, Mono)>,
     pub counts: Counts,
 }
@@ -76,7 +76,7 @@ impl Common {
     }
 }
 
-/// It ends when it is dropped.
+/// The packet thread. It stops when this value is dropped.
 pub struct Pump {
     common: Arc<Common>,
     thread: Option<JoinHandle<()>>,
@@ -118,7 +118,7 @@ impl Pump {
 impl Drop for Pump {
     fn drop(&mut self) {
         self.common.has_ended.store(true, Ordering::Relaxed);
-        // Without the bell it looks within a second; of a panic the hook has told.
+        // If the wakeup fails, the thread notices within a second. The panic hook has already reported any panic.
         let _ = rustix::io::write(&self.common.bell, &1_u64.to_ne_bytes());
         let _ = self.thread.take().map(JoinHandle::join);
     }
@@ -136,7 +136,7 @@ struct Work {
     buffer: Vec<u8>,
     frames: Vec<Range<usize>>,
     output: Output,
-    /// For each packet of the output, that of the packet which caused it.
+    /// For each output packet, the stamp of the packet that caused it.
     stamps: Vec<Stamp>,
 }
 
@@ -163,7 +163,7 @@ impl Work {
                 self.forwarder.tend(now);
             }
             let received = if self.frames.is_empty() { 0 } else { self.forward(now) };
-            // Who has seen a packet arrive finds it counted.
+            // Count before sending, so that any packet that has been seen to arrive is already counted.
             let mut tally = self.common.tally();
             (tally.received, tally.counts) = (tally.received + received, self.forwarder.counts());
             drop(tally);
@@ -171,7 +171,7 @@ impl Work {
         }
     }
 
-    /// What is there, or nothing after a wait.
+    /// Reads the available frames. If there are none, waits and returns with no frames.
     fn read(&mut self) -> io::Result<()> {
         self.frames.clear();
         let mut at = 0;
@@ -192,7 +192,7 @@ impl Work {
                 Ok(_) | Err(Errno::INTR) => {}
                 Err(e) => return Err(e.into()),
             }
-            // A device that is down says so all the time.
+            // A device that is down reports an error continuously.
             if both[0].revents().contains(PollFlags::ERR) {
                 thread::sleep(TEND / 20);
             }

@@ -1,4 +1,4 @@
-//! The trap's tables, in the words of nft(8).
+//! The trap's tables, in nft(8) syntax.
 //!
 //! Administrators save them with `nft list ruleset` and load them at boot, so the listing must name no interface except `lo`.
 
@@ -12,21 +12,22 @@ use crate::bridges::Bridges;
 use crate::catch::Catch;
 use crate::stamp::{COPY, KIND, LINK, MAY_FRAGMENT, REPLY, SENT, SPENT, TAKEN};
 
-/// Of each of the families ip, ip6 and netdev.
+/// The table's name in each of the families ip, ip6 and netdev.
 pub const TABLE: &str = "plinth_lvs";
-/// After fragments are put together, and before connections are tracked.
+/// After fragment reassembly, and before connection tracking.
 const EARLY: i32 = -310;
-/// After the admin's chains have marked and dropped.
+/// After the administrator's chains have marked and dropped packets.
 const LATE: i32 = 1000;
 /// Before the administrator's `input` chains.
 const FIRST: i32 = -1000;
-/// After all of them. Only the confirmation of tracked connections comes later.
+/// After all of those chains. Only the confirmation of tracked connections comes later.
 const LAST: i32 = i32::MAX - 1;
-/// Flows that go to a real server without a service; the replies of further ones go through the daemon.
+/// Maximum number of recorded flows that go directly to a real server. Replies to further flows go through the daemon.
 const DIRECT_MAX: usize = 65_536;
-/// The largest segments of `lo` are a few bytes more than a TAP device takes. The kernel only ever lowers the option.
+/// The largest segments on `lo` are a few bytes larger than a TAP device accepts. The kernel only ever lowers the MSS option.
 const LOOPBACK_MSS: u32 = 65_400;
-/// How those of VRRP begin. They always count as ours: one comes with a failover, and its frames cannot wait for new rules.
+/// The prefix of VRRP's MAC addresses. They always count as this host's, because one appears with a failover and its frames
+/// cannot wait for new rules.
 const VIRTUAL_MACS: u32 = 0x0000_5e00;
 
 /// Set in each mask of an interface index, because nft lists a mask that equals an index as that interface's name.
@@ -34,7 +35,7 @@ const NO_INDEX: u32 = 1 << 30;
 /// Matches the TCP segments that can begin a connection.
 const SYN: &str = "tcp flags & (syn | rst) == syn";
 
-/// One table, which is written anew without a moment in which its hooks are gone.
+/// One table, which is rewritten without its hooks ever being absent.
 struct Table {
     name: String,
     declarations: String,
@@ -65,7 +66,7 @@ impl Table {
     }
 }
 
-/// As tc writes a class.
+/// Formats a priority in tc's class notation.
 fn class(priority: u32) -> String {
     format!("{:x}:{:x}", priority >> 16, priority & 0xffff)
 }
@@ -86,7 +87,7 @@ fn hex(mac: &[u8; 6]) -> String {
     format!("0x{}", mac.map(|byte| format!("{byte:02x}")).concat())
 }
 
-/// Lets frames go that a bridge carries to somebody else.
+/// A rule that accepts frames which a bridge forwards to another host.
 fn only_bridged(bridges: &Bridges) -> Option<String> {
     let links = Vec::from_iter(bridges.links.values().map(|name| format!("\"{name}\""))).join(", ");
     let macs = Vec::from_iter(bridges.macs.iter().map(hex)).join(", ");
@@ -99,12 +100,12 @@ fn removal_of(family: &str) -> String {
     format!("add table {family} {TABLE}\ndelete table {family} {TABLE}\n")
 }
 
-/// Takes all of them away.
+/// The commands that remove all of our tables.
 pub fn removal() -> String {
     ["ip", "ip6", "netdev"].map(removal_of).concat()
 }
 
-/// Makes them what `catch` needs. Frames to `mac` are those that the daemon gives back.
+/// The commands that set up the tables for `catch`. Frames addressed to `mac` are those that the daemon reinjects.
 pub fn text(catch: &Catch, mac: [u8; 6], bridges: &Bridges, scheduling: Scheduling) -> String {
     let of = |family| {
         if catch.families.contains(&family) {
@@ -146,7 +147,7 @@ pub fn elements(catch: &Catch) -> String {
     sets.into_iter().map(line).collect()
 }
 
-/// nft copies no number into a field of another type, so that is done bit by bit; bytes that are 0 cost one rule.
+/// nft cannot copy a number into a field of another type, so the stamp is copied bit by bit. A zero byte costs only one rule.
 fn stamping() -> String {
     let mut table = Table::new("netdev");
     let mut rules = vec![format!("meta priority & {} != {} accept", class(KIND), class(TAKEN))];
@@ -168,7 +169,7 @@ fn stamping() -> String {
     table.text()
 }
 
-/// The table of one family.
+/// The table of one address family.
 struct Rules {
     family: Family,
     ip: &'static str,
@@ -201,7 +202,7 @@ impl Rules {
         self.inbound_hooks(mac, bridges, scheduling);
         self.outbound_hooks();
         self.handing_over();
-        // Nothing leads here: that the rule exists has the kernel put fragments together, without tracking connections.
+        // Nothing jumps here. The rule's mere existence makes the kernel reassemble fragments, without tracking connections.
         self.table.chain("reassembly", "", &["meta l4proto udp tproxy to :1".into()]);
         self.table.text()
     }
@@ -237,30 +238,31 @@ impl Rules {
         self.of_family("@th,192,32", "@th,256,128")
     }
 
-    /// Does `what` where the source (`s`) or destination (`d`) is in `set`.
+    /// Rules that apply `what` if the source (`s`) or destination (`d`) is in `set`.
     fn among(&self, side: char, set: &str, what: &str) -> [String; 2] {
         let host = format!("{} {side}addr . meta l4proto", self.ip);
         [format!("{host} . th {side}port @{set} {what}"), format!("{host} @{set}_all_ports {what}")]
     }
 
-    /// A flow as `direct` has it, where `side` is the server's.
+    /// A flow's key in the `direct` set. `side` is the server's side.
     fn flow(&self, side: char) -> String {
         let (ip, other) = (self.ip, if side == 's' { 'd' } else { 's' });
         format!("{ip} {side}addr . meta l4proto . th {side}port . {ip} {other}addr . th {other}port")
     }
 
-    /// Does `what` with the replies of a server, except those to a client that connected to it directly.
+    /// Rules that apply `what` to a server's replies, except those to a client that connected to it directly.
     fn replies(&self, what: &str) -> Vec<String> {
         [&[format!("{} @direct accept", self.flow('s'))], &self.among('s', "servers", what)[..]].concat()
     }
 
-    /// Does `what` with packets to a service, by address or by mark.
+    /// Rules that apply `what` to packets for a service, by address or by mark.
     fn requests(&self, what: &str) -> Vec<String> {
         let rules = ["meta l4proto != { 6, 17 } accept".into(), format!("meta mark @marks {what}")];
         [rules, self.among('d', "services", what)].concat()
     }
 
-    /// An error about a packet to a server must not go on as it is. Whether any other one is ours only the daemon knows.
+    /// An ICMP error about a packet to a server must not continue unchanged, so it is captured. Any other error is copied,
+    /// because only the daemon knows whether it concerns a service.
     fn errors(&self, take: &str, copy: &str) -> Vec<String> {
         let error = self.of_family("icmp type { 3, 4, 11, 12 }", "icmpv6 type < 128");
         let quoted = self.quoted_destination();
@@ -328,7 +330,7 @@ impl Rules {
 
     fn outbound_hooks(&mut self) {
         let sent = format!("meta priority {}", class(SENT));
-        // The same ports may have been a direct flow's before.
+        // The same ports may have belonged to a direct flow earlier.
         let forget = format!("meta l4proto {{ 6, 17 }} delete @direct {{ {} }}", self.flow('d'));
         self.table.chain("forwarded", "", &[forget, format!("{sent} meta priority set 0:0")]);
         let early = [format!("{sent} notrack")];
@@ -362,10 +364,10 @@ impl Rules {
             dup.insert(0, format!("ip frag-off & 0x4000 == 0 {}", flag(MAY_FRAGMENT)));
         }
         self.table.chain("hand_over", "", &dup);
-        // A drop on the way out would be an error of the sender's socket, and TCP would take the segment for unsent.
+        // A drop on the output path would cause an error on the sender's socket, and TCP would treat the segment as unsent.
         let spend = format!("meta priority set {} {} daddr set {loopback}", class(SPENT), self.ip);
         for chain in ["take_in", "take_reply"] {
-            // Routing would have dropped these: a server must not take a stranger for this machine.
+            // Routing would have dropped these packets. A server must not mistake a remote sender for this host.
             self.table.chain(chain, "", &["fib saddr type { local, broadcast, multicast } drop".into()]);
         }
         for (chain, flags, last) in [

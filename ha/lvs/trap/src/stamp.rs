@@ -1,33 +1,33 @@
-//! What the rules and the daemon tell each other about a packet.
+//! The metadata that the rules and the daemon exchange about a packet.
 //!
-//! In the kernel it is the packet's priority, since its mark is the admin's. On its way into the device both are written over the
-//! frame's addresses:
+//! In the kernel it is stored in the packet's priority, because the mark belongs to the administrator. On the way into the
+//! device, both values are written over the frame's MAC addresses:
 //!
 //! ```text
 //!   kind: 4 bits │ flags: 4 │ the interface that it came by: 24 │ mark: 32 │ 0: 32 │ Ethernet type: 16
 //! ```
 
-/// The bits that say the kind. Another layout takes another kind.
+/// The bits that hold the kind. A different layout must use a different kind.
 pub const KIND: u32 = 0xf000_0000;
-/// It is on its way to the daemon.
+/// The packet is on its way to the daemon.
 pub const TAKEN: u32 = 0xb000_0000;
-/// It had no DF, which `dup` sets.
+/// The packet did not have DF, which `dup` sets.
 pub const MAY_FRAGMENT: u32 = 0x0100_0000;
-/// The kernel has it, too.
+/// The packet is a copy, and the kernel also processes the original.
 pub const COPY: u32 = 0x0200_0000;
-/// It was taken before routing, because it may be a real server's reply. Its mark must not begin a connection.
+/// The packet was captured before routing, because it may be a real server's reply. Its mark must not start a connection.
 pub const REPLY: u32 = 0x0400_0000;
-/// 0: this machine has sent it.
+/// The index of the incoming interface, or 0 if this host sent the packet.
 pub const LINK: u32 = 0x00ff_ffff;
-/// The daemon sends it.
+/// The daemon sent the packet.
 pub const SENT: u32 = 0xa4c5_0001;
-/// The daemon has its copy, and it is on its way to be dropped.
+/// The daemon has a copy of the packet, and the original is on its way to be dropped.
 pub const SPENT: u32 = 0xa4c5_0002;
 
-/// Of a frame.
+/// The size of a frame's Ethernet header.
 pub const ETHERNET_BYTES: usize = 14;
 
-/// What a frame says of its packet.
+/// The metadata that a frame carries about its packet.
 #[derive(Clone, Copy, Debug)]
 pub struct Stamp {
     pub link: Option<u32>,
@@ -37,7 +37,7 @@ pub struct Stamp {
     pub is_reply: bool,
 }
 
-/// The stamp of a frame, and its packet as it was before `dup` took one from its TTL and set DF.
+/// Returns a frame's stamp, and its packet as it was before `dup` decremented the TTL and set DF.
 pub fn open(frame: &mut [u8]) -> Option<(Stamp, &[u8])> {
     let (header, packet) = frame.split_at_mut_checked(ETHERNET_BYTES)?;
     let word = |at: usize| header[at..].first_chunk().copied().map(u32::from_be_bytes);

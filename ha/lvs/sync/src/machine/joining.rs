@@ -1,4 +1,4 @@
-//! Whether a director has what the others have, and what is wrong.
+//! Tracks whether a director has received the other directors' tables, and reports problems.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use lvs_model::sync::{PeerView, Reach, View};
 use super::{JOIN_MAX, LISTEN, Machine};
 use crate::peer::Peer;
 
-/// A peer that is heard, and of whose table nothing comes for so long, is not waited for. Solitude is said after as long.
+/// How long to wait for a live peer whose table makes no progress. The absence of any peer is reported after the same time.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// A stock director sends only while it has packets.
+/// How long a stock director is remembered. It sends only while it has traffic.
 const STOCK_MEMORY: Duration = Duration::from_secs(900);
 
 impl Machine {
@@ -19,7 +19,7 @@ impl Machine {
         self.joining_since.is_none() && !self.peers.values().any(|peer| peer.is_ahead)
     }
 
-    /// Without those that left, and earlier runs of those that are there.
+    /// The peers, excluding those that have left and earlier runs of current peers.
     fn present(&self) -> impl Iterator<Item = &Peer> {
         let rank = |peer: &Peer| (peer.session.is_proven, peer.heard_at);
         let is_outlived = move |peer: &Peer| {
@@ -68,7 +68,7 @@ impl Machine {
         self.joining_since = None;
     }
 
-    /// Their words stay the same for as long as they last.
+    /// Lists the current problems. The text of a problem stays the same for as long as it lasts.
     pub(super) fn problems(&self, now: Mono) -> Vec<String> {
         let mut problems: Vec<String> = self.report.mishaps(now).collect();
         for peer in self.present() {
@@ -99,7 +99,7 @@ impl Machine {
         problems
     }
 
-    /// How far it is.
+    /// The current sync status.
     pub fn view(&self, now: Mono) -> View {
         let peer = |peer: &Peer| PeerView {
             address: peer.address,

@@ -1,4 +1,4 @@
-//! One director among others: what it hears and sends.
+//! The sync state machine of one director: what it receives and sends.
 
 mod joining;
 mod work;
@@ -18,34 +18,34 @@ use crate::services::Services;
 use crate::stock;
 use crate::wire::{Body, DATA_BYTES, Data, Ends, Refusal, Status, Wire};
 
-/// Other directors, with their earlier runs that are still remembered.
+/// Maximum number of other directors, including their earlier runs that are still remembered.
 pub const PEERS_MAX: usize = 64;
-/// For so long a director that begins asks who is there.
+/// How long a starting director looks for peers.
 pub const LISTEN: Duration = Duration::from_secs(1);
-/// It waits no longer for the others' tables, though they still come.
+/// The longest wait for the other directors' tables, even if they are still arriving.
 pub const JOIN_MAX: Duration = Duration::from_secs(120);
-/// One that leaves waits no longer for the others to have all.
+/// The longest that a leaving director waits for the others to receive everything.
 pub const LEAVE_MAX: Duration = Duration::from_secs(1);
 const HELLO_EVERY: Duration = Duration::from_millis(250);
 const HELLO_EVERY_AT_FIRST: Duration = Duration::from_millis(50);
-/// Goodbyes, of which some may be lost.
+/// Number of goodbyes sent, because some may be lost.
 const GOODBYES: usize = 3;
-/// Fits into any packet of IPv6.
+/// Fits into a packet on any IPv6 link.
 const BYTES_USUAL: usize = 1232;
 const BYTES_LEAST: usize = 256;
 const BYTES_MAX: usize = 8952;
-/// Entries of a stock director that wait for the plane.
+/// Maximum number of entries from a stock director that are queued for the plane.
 const STOCK_MAX: usize = 65_536;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Life {
     Runs,
-    /// Until then at most.
+    /// Leaving, with the deadline for doing so.
     Leaves(Mono),
     Left,
 }
 
-/// See the crate.
+/// The state machine that syncs one director's connections with its peers.
 pub struct Machine {
     settings: Settings,
     wire: Wire,
@@ -57,20 +57,20 @@ pub struct Machine {
     peers: BTreeMap<u64, Peer>,
     hellos: VecDeque<(SocketAddr, Vec<u8>)>,
     started_at: Mono,
-    /// When another director was last heard, or this one began.
+    /// When another director was last heard from, or this director started.
     company_at: Mono,
-    /// Since when it waits for tables; none: it is whole.
+    /// When the wait for the peers' tables began, or `None` if this director's table is complete.
     joining_since: Option<Mono>,
-    /// Another director's whole table has come.
+    /// Another director's whole table has been received.
     has_joined: bool,
     is_watching: bool,
     hello_at: Mono,
     changes_at: Mono,
-    /// Walks are paced, so that packets get the plane too.
+    /// When the next walk step may run. Walks are paced, so that packets also get the plane's lock.
     walk_at: Mono,
-    /// After a fault of the plane.
+    /// The end of the back-off after a plane error.
     rests_until: Mono,
-    /// Where the walk stands that prolongs adopted entries.
+    /// The cursor of the walk that extends adopted entries.
     prolonging: Option<u64>,
     services: Services,
     stock: Vec<stock::Entry>,
@@ -79,7 +79,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// One that begins now. `seed` differs for each director and each of its runs.
+    /// Creates a state machine that starts at `now`. `seed` must differ for each director and each of its runs.
     pub fn new(settings: &Settings, key: Option<&[u8]>, seed: u64, now: Mono) -> Machine {
         let mut random = SeededRandom::new(seed);
         Machine {
@@ -109,29 +109,29 @@ impl Machine {
         }
     }
 
-    /// Those of the plane: what a dead director's connections are given.
+    /// Sets the plane's timeouts, which a dead director's connections are given.
     pub fn set_timeouts(&mut self, timeouts: Timeouts) {
         self.services.timeouts = timeouts;
     }
 
-    /// Tells the others what is left, and then that it goes.
+    /// Starts leaving: sends the remaining changes to the peers, and then a goodbye.
     pub fn leave(&mut self, now: Mono) {
         if self.life == Life::Runs {
             (self.life, self.changes_at) = (Life::Leaves(now + LEAVE_MAX), now);
         }
     }
 
-    /// Whether it has nothing more to do than to [`Self::transmit`] its goodbye.
+    /// Whether the only thing left to do is to [`Self::transmit`] the goodbye.
     pub fn has_left(&self) -> bool {
         self.life == Life::Left
     }
 
-    /// The next line for the log.
+    /// Takes the next line for the log.
     pub fn notice(&mut self) -> Option<Notice> {
         self.report.notices.pop_front()
     }
 
-    /// When it wants to `work` and to `transmit` again; that may be past.
+    /// When `work` and `transmit` should next be called. The time may be in the past.
     pub fn deadline(&self) -> Mono {
         if self.has_left() {
             return Mono::NEVER;
@@ -144,7 +144,7 @@ impl Machine {
             .fold(self.hello_at.min(work.max(self.rests_until)), Mono::min)
     }
 
-    /// Takes a datagram.
+    /// Processes a received datagram.
     pub fn receive(&mut self, from: SocketAddr, bytes: &[u8], now: Mono) {
         let from = match &self.settings.reach {
             Reach::Group { .. } => SocketAddr::new(from.ip(), from.port()),
@@ -171,7 +171,7 @@ impl Machine {
     fn foreign(&mut self, from: SocketAddr, bytes: &[u8], now: Mono) {
         match stock::parse(bytes) {
             None => self.report.refuse(from, Refusal::Foreign, now),
-            // To ip_vs, 0 stands for all.
+            // In ip_vs, sync ID 0 accepts all IDs.
             Some((id, _)) if ![0, id].contains(&self.settings.id) => {}
             Some(_) if self.wire.is_keyed() => self.report.refuse(from, Refusal::Unkeyed, now),
             Some((_, entries)) => {
@@ -235,7 +235,7 @@ impl Machine {
         }
     }
 
-    /// A peer has given our token back.
+    /// Called when a peer has echoed our token.
     fn proven(&mut self, sender: u64, now: Mono) {
         let Some(peer) = self.peers.get_mut(&sender).filter(|peer| !peer.session.is_proven) else { return };
         peer.session.walk = Some(Walk { from: 0, is_first: true, is_stale: false });
@@ -245,7 +245,7 @@ impl Machine {
             false,
             format!("the director at {} answers; it has {} entries", peer.address.ip(), peer.entries),
         );
-        // It found nobody only because its network was not there yet.
+        // This director may have found no peer only because its network was not up yet, so resume waiting for the table.
         if !self.has_joined && peer.is_whole && peer.entries > 0 {
             self.joining_since.get_or_insert(now);
         }
@@ -284,7 +284,8 @@ impl Machine {
             now + if now.since(self.started_at) < LISTEN { HELLO_EVERY_AT_FIRST } else { HELLO_EVERY };
     }
 
-    /// The next datagram, and where it goes. In a group that is always the group: a firewall that lets ip_vs through will do.
+    /// Returns the next datagram and its destination. With multicast, the destination is always the group, so that a firewall
+    /// that admits ip_vs sync needs no change.
     pub fn transmit(&mut self, now: Mono) -> Option<(SocketAddr, Vec<u8>)> {
         if !self.hellos.is_empty() || self.has_left() {
             return self.hellos.pop_front();

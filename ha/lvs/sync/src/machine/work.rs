@@ -1,4 +1,4 @@
-//! What needs the plane.
+//! The operations that need the plane.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use crate::report::{Mishap, Report};
 use crate::services::is_let_go;
 
 const CHANGES_EVERY: Duration = Duration::from_millis(10);
-/// Without a peer they are only fetched so that they are not stale when one comes.
+/// Without a peer, changes are fetched only so that they are not stale when a peer appears.
 const CHANGES_EVERY_ALONE: Duration = Duration::from_millis(250);
 const WALK_EVERY: Duration = Duration::from_millis(1);
 const REST: Duration = Duration::from_millis(100);
-/// A peer that is silent for so long is a new one when it comes back.
+/// A peer that is silent for this long is treated as new when it returns.
 const FORGET: Duration = Duration::from_secs(60);
-/// Entries of one peer that one call adopts, about.
+/// The approximate maximum number of entries from one peer that one call adopts.
 const ADOPT_MAX: usize = 2048;
 
 fn adopt(plane: &mut dyn Plane, told: &[Connection], report: &mut Report, now: Mono) -> Result<(), Fault> {
@@ -31,7 +31,7 @@ fn adopt(plane: &mut dyn Plane, told: &[Connection], report: &mut Report, now: M
 }
 
 impl Machine {
-    /// Puts what has come into the plane, and takes from it what should go: a bounded piece of both.
+    /// Applies received entries to the plane and collects entries to send. Both amounts are bounded.
     pub fn work(&mut self, plane: &mut dyn Plane, now: Mono) {
         if self.has_left() {
             return;
@@ -121,7 +121,7 @@ impl Machine {
             let mut count = 0;
             while let Some(data) = peer.session.inbound.ready(now).filter(|_| count < ADOPT_MAX) {
                 let (number, mut told) = (data.number, data.connections.clone());
-                // The director that forwarded these may be dead, without the peer knowing it yet.
+                // The director that forwarded these connections may be dead without the peer knowing it yet.
                 for hearsay in told.iter_mut().filter(|c| c.is_adopted) {
                     self.services.refresh(plane, now)?;
                     self.services.prolong(hearsay);
