@@ -1,4 +1,4 @@
-//! What agents say to a primitive: of its parameters, and which operations it gets.
+//! Applies an agent's metadata to a primitive: validates its parameters and derives its default operations.
 
 use ha_agents::Metadata;
 use ha_conf::draft::{Draft, Element, within};
@@ -6,7 +6,7 @@ use ha_conf::rm::duration_ms;
 
 use crate::words::{Pairs, parameters, role, value_of};
 
-/// Read by the shell functions of OCF agents, and in no agent's description.
+/// Parameters that the OCF shell functions read, but that no agent's metadata lists.
 const TRACING: [&str; 2] = ["trace_ra", "trace_file"];
 
 /// What is wrong with the parameters of a primitive.
@@ -14,11 +14,12 @@ const TRACING: [&str; 2] = ["trace_ra", "trace_file"];
 pub struct Objections {
     pub unknown: Vec<String>,
     pub missing: Vec<String>,
-    /// A name, its value, and the resources that have the same.
+    /// Each entry is a parameter's name, its value, and the other resources with the same value.
     pub not_unique: Vec<(String, String, Vec<String>)>,
 }
 
-/// Of the parameters that `id` has in `conf`, those that were just `given`.
+/// Validates the parameters of `id` in `conf`. Unknown and duplicate values are reported only for the parameters that were just
+/// `given`.
 pub fn objections(conf: &Draft, id: &str, agent: &Metadata, given: &Pairs) -> Objections {
     let Some(primitive) = conf.resource(id) else { return Objections::default() };
     let (own, mut found) = (parameters(primitive), Objections::default());
@@ -47,7 +48,7 @@ pub fn objections(conf: &Draft, id: &str, agent: &Metadata, given: &Pairs) -> Ob
     found
 }
 
-/// The `op`s that an agent advises, as far as it is ever asked for them; a monitor in any case.
+/// The `op`s that an agent recommends, limited to the actions that are ever invoked. A monitor is always included.
 pub fn advised_ops(agent: &Metadata) -> Vec<Element> {
     let mut ops: Vec<Element> = Vec::new();
     for action in

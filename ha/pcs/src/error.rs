@@ -1,21 +1,21 @@
-//! Why a command does nothing.
+//! The errors that stop a command.
 
 use control::CallError;
 use ha_ctl::conf_file::is_absent;
 
-/// Programs look for these words.
+/// Other programs match on this exact text.
 pub const NOT_RUNNING: &str = "cluster is not currently running on this node";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// The words do not fit the command.
+    /// The arguments do not match the command's syntax.
     Usage,
-    /// All that is wrong, a sentence each.
+    /// All problems, one sentence each.
     Said(Vec<String>),
 }
 
 impl Error {
-    /// Of that line of a script, unless it names one already; 0 is the command line.
+    /// Prefixes each message with a script's line number, unless it already has one. Line 0 is the command line.
     pub fn at(self, line: usize) -> Error {
         let placed = |one: String| match one.split_once(": ").map(|(first, _)| first.parse::<usize>()) {
             Some(Ok(_)) => one,
@@ -28,7 +28,7 @@ impl Error {
         }
     }
 
-    /// With one more sentence.
+    /// Appends another sentence.
     pub fn and(self, more: &str) -> Error {
         match self {
             Error::Said(all) => Error::Said([all, vec![more.into()]].concat()),
@@ -43,7 +43,7 @@ pub fn refuse<T>(why: impl Into<String>) -> Result<T> {
     Err(Error::Said(vec![why.into()]))
 }
 
-/// Nothing where `all` is empty.
+/// Fails with all messages in `all`, or succeeds if there are none.
 pub fn refuse_all(all: Vec<String>) -> Result {
     if all.is_empty() { Ok(()) } else { Err(Error::Said(all)) }
 }
@@ -60,13 +60,13 @@ impl From<CallError> for Error {
     }
 }
 
-/// `'a', 'b'`, sorted.
+/// Formats words as `'a', 'b'`, sorted.
 pub fn quoted<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
     let all: std::collections::BTreeSet<String> = words.into_iter().map(|word| format!("'{word}'")).collect();
     Vec::from_iter(all).join(", ")
 }
 
-/// The ending of a plural.
+/// The plural suffix for `count`.
 pub fn plural(count: usize) -> &'static str {
     if count == 1 { "" } else { "s" }
 }

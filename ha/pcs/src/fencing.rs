@@ -1,4 +1,4 @@
-//! pacemaker's fence devices, which say whom they fence, as those of cluster.conf.
+//! Maps Pacemaker's fence devices, which list the nodes that they fence, to the fence devices of cluster.conf.
 
 use std::time::Instant;
 
@@ -15,12 +15,12 @@ use crate::session::Session;
 use crate::words::{Pairs, assign, attributes, take, value_of};
 use crate::work::Work;
 
-/// What the daemon itself takes from a device, whatever its agent is.
+/// The device parameters that the daemon itself uses, regardless of the agent.
 const OWN: [&str; 3] = ["action", "delay", "timeout"];
-/// pacemaker's name for `delay`, which may have one for each node.
+/// Pacemaker's name for `delay`. It may have a value for each node.
 const DELAY: &str = "pcmk_delay_base";
 
-/// The different ports among what a node says to a device.
+/// The distinct ports in a node's uses of a device.
 fn ports(uses: &[&Element]) -> Vec<String> {
     let mut all: Vec<String> = Vec::new();
     for port in uses.iter().filter_map(|used| used.get("port").or(used.get("plug"))) {
@@ -31,7 +31,7 @@ fn ports(uses: &[&Element]) -> Vec<String> {
     all
 }
 
-/// The nodes that a device fences, each with its ports; none where that is the node's name.
+/// The nodes that a device fences, each with its ports. The ports are empty if they equal the node's name.
 fn present_hosts(conf: &Draft, name: &str) -> Pairs {
     let host = |(node, uses): (&str, Vec<&Element>)| {
         (node.to_owned(), Some(ports(&uses).join(",")).filter(|ports| ports != node).unwrap_or_default())
@@ -39,7 +39,7 @@ fn present_hosts(conf: &Draft, name: &str) -> Pairs {
     conf.fenced_by(name).into_iter().map(host).collect()
 }
 
-/// The parameters of a device as pacemaker would have them.
+/// The parameters of a device, as Pacemaker would express them.
 pub fn parameters(conf: &Draft, name: &str) -> Pairs {
     let mut all = conf.device(name).map(|device| attributes(device, &["name", "agent"])).unwrap_or_default();
     let hosts = present_hosts(conf, name);
@@ -64,7 +64,7 @@ pub fn parameters(conf: &Draft, name: &str) -> Pairs {
     all
 }
 
-/// A time of pacemaker's, as a device takes it.
+/// Converts a Pacemaker duration to the whole seconds that a device takes.
 fn seconds(time: &str) -> Result<String> {
     match ha_conf::rm::duration_ms(time) {
         _ if time.is_empty() => Ok(String::new()),
@@ -74,7 +74,7 @@ fn seconds(time: &str) -> Result<String> {
 }
 
 impl Work<'_> {
-    /// Makes a device of `agent`, or changes the one that is there.
+    /// Creates a device with `agent`, or changes the existing device.
     pub fn set_stonith(
         &mut self,
         name: &str,
@@ -101,7 +101,7 @@ impl Work<'_> {
         self.set_device(name, agent, given, unfences)
     }
 
-    /// `unfences`: nodes are let in by it.
+    /// `unfences` means that the device is also used for unfencing.
     fn set_device(&mut self, name: &str, agent: &str, mut given: Pairs, unfences: bool) -> Result {
         let (hosts, delays) = (self.hosts(name, &mut given)?, self.delays(name, &mut given)?);
         let action = take(&mut given, "pcmk_reboot_action");
@@ -131,7 +131,7 @@ impl Work<'_> {
         let unfences = unfences
             || self.conf.unfences(name)
             || told.as_ref().is_some_and(|told| told.actions.iter().any(|a| a.name == "on" && a.automatic));
-        // As pacemaker does, an agent that wants to know a plug is told the node's name.
+        // As in Pacemaker, an agent that needs a plug is given the node's name.
         let shared =
             self.conf.device(name).is_some_and(|device| device.get("port").or(device.get("plug")).is_some());
         let wants_port = !shared
@@ -149,7 +149,7 @@ impl Work<'_> {
         refuse_all(errors)
     }
 
-    /// What a node says to the device stays as it is, unless its port is to be another one.
+    /// Sets the nodes that a device fences. A node's settings for the device stay unchanged, unless its port changes.
     fn give_hosts(&mut self, name: &str, hosts: &Pairs, wants_port: bool, unfences: bool) -> Result {
         let begins_unfencing = unfences && !self.conf.unfences(name);
         for node in self.node_names() {
@@ -179,7 +179,7 @@ impl Work<'_> {
         Ok(())
     }
 
-    /// Where `pcmk_delay_base` is given anew, what it has for single nodes. A time for all stays in `given`.
+    /// If `pcmk_delay_base` has changed, returns its per-node delays. A delay for all nodes stays in `given`.
     fn delays(&self, name: &str, given: &mut Pairs) -> Result<Option<Pairs>> {
         let Some(time) = take(given, DELAY) else { return Ok(None) };
         if value_of(&parameters(&self.conf, name), DELAY) == Some(&time) {
@@ -216,7 +216,8 @@ impl Work<'_> {
         self.conf.nodes().map(|node| node.text("name").to_owned()).collect()
     }
 
-    /// The nodes that it is to fence, each with its port or none. Of `pcmk_host_list` and `pcmk_host_map`, one that is not given stays.
+    /// Returns the nodes that the device should fence, each with its port, if any. If `pcmk_host_list` or `pcmk_host_map` is not
+    /// given, it keeps its value.
     fn hosts(&self, name: &str, given: &mut Pairs) -> Result<Pairs> {
         let [list, map] = ["pcmk_host_list", "pcmk_host_map"].map(|name| take(given, name));
         take(given, "pcmk_host_check");
@@ -235,7 +236,7 @@ impl Work<'_> {
             };
             hosts.push((self.node(node)?, port.into()));
         }
-        // A device for all nodes is one that has had no list.
+        // A device that fences all nodes is treated as having had no list.
         if list.is_none() && now != all {
             let is_emptied = hosts.is_empty();
             let listed = now.into_iter().filter(|(_, port)| port.is_empty() || is_emptied);
@@ -247,7 +248,7 @@ impl Work<'_> {
         Ok(if hosts.is_empty() { all } else { hosts })
     }
 
-    /// A device that the daemon could not ask would be found out when a node is lost.
+    /// Checks that the daemon can build a request for the device. Otherwise the error would show only when a node fails.
     fn check_requests(&mut self, name: &str, errors: &mut Vec<String>) -> Result {
         let Ok(conf) = ha_conf::parse(&self.conf.text()?) else { return Ok(()) };
         let uses = conf.nodes.iter().flat_map(|node| &node.methods).flat_map(|method| &method.devices);
@@ -290,7 +291,7 @@ impl Work<'_> {
 }
 
 impl Session<'_, '_> {
-    /// Has a node fenced, and waits for the first thing that comes of it.
+    /// Requests that a node be fenced, and waits for the first result.
     pub fn fence(&mut self, name: &str) -> Result {
         let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
         let node = cluster.nodes.iter().find(|node| base::text::same_name(&node.name, name));
@@ -321,7 +322,7 @@ impl Session<'_, '_> {
         ))
     }
 
-    /// Asks, unless it is forced.
+    /// Asks the user for confirmation, unless the command is forced.
     pub fn consent(&mut self, question: &str) -> Result {
         self.in_earnest()?;
         let is_yes = |answer: String| ["y", "yes"].contains(&answer.to_lowercase().as_str());
@@ -332,7 +333,7 @@ impl Session<'_, '_> {
         }
     }
 
-    /// Says that a node is off.
+    /// Confirms manually that a node is off.
     pub fn confirm(&mut self, name: &str) -> Result {
         self.consent(&format!(
             "Where {name} still runs and reaches its disks, this destroys data. Is it off?"

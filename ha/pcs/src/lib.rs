@@ -1,7 +1,7 @@
-//! `pcs` and `crm`: services in pacemaker's words (docs/reference/pcs.md has the differences).
+//! `pcs` and `crm`: manage services with Pacemaker's commands. docs/reference/pcs.md lists the differences.
 //!
-//! There is no CIB. A command that changes something is a function from one text of cluster.conf to the next (`work`). `session` finds
-//! that text, gives the result to the cluster, and runs the function again where another change came first.
+//! There is no CIB. A command that changes something is a function from one text of cluster.conf to the next (`work`). `session`
+//! fetches that text, submits the result to the cluster, and reruns the function if another change was committed first.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod agents;
@@ -28,18 +28,20 @@ use tool::Terminal;
 use crate::surroundings::Agents;
 use crate::work::{Remark, Work};
 
-/// `pcs`
+/// The entry point of `pcs`.
 pub fn pcs(args: &[OsString]) -> i32 {
     Terminal::run("pcs", args, pcs::run)
 }
 
-/// `crm`
+/// The entry point of `crm`.
 pub fn crm(args: &[OsString]) -> i32 {
     Terminal::run("crm", args, crm::run)
 }
 
-/// What the command `line`, which begins with `pcs` or `crm`, makes of the cluster.conf `text`, and what it prints; none where it is
-/// refused or needs a machine. Every agent is there, and every file that the line names is `file`. For the fuzzer.
+/// For the fuzzer: applies the command `line`, which starts with `pcs` or `crm`, to the cluster.conf `text`. Returns the new text
+/// and the output, or `None` if the command is refused or needs a host.
+///
+/// Every agent is assumed to exist, and every file that the line names contains `file`.
 #[cfg(feature = "fuzzing")]
 pub fn rehearse(line: &str, text: &str, file: &str) -> Option<(String, String)> {
     let words = words::script(line).ok()?.into_iter().next()?.1;
@@ -56,8 +58,10 @@ fn run_words(work: &mut Work, words: &[String]) -> error::Result {
     }
 }
 
-/// What the command `words`, of which the first is `pcs` or `crm`, makes of the cluster.conf `text` with `--force`, and its warnings;
-/// or why it is refused. Nothing is read or changed, and only `fence_agent` is asked about agents.
+/// Applies the command `words`, which starts with `pcs` or `crm`, to the cluster.conf `text` as if with `--force`. Returns the
+/// new text and the warnings, or the reason for a refusal.
+///
+/// Nothing on the host is read or changed, and only `fence_agent` is consulted about agents.
 pub fn apply(
     words: &[String],
     text: &str,
@@ -69,7 +73,7 @@ pub fn apply(
     Ok((next, tried.report.remarks.into_iter().filter_map(warning).collect()))
 }
 
-/// The commands of a script, each with the number of its line.
+/// Splits a script into commands, each with its line number.
 pub fn commands(script: &str) -> Result<Vec<(usize, Vec<String>)>, String> {
     words::script(script).map_err(sentence)
 }

@@ -1,4 +1,4 @@
-//! Nodes join and leave.
+//! Makes nodes join and leave the cluster.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use crate::words::strs;
 const HOST_NAME: &str = "/proc/sys/kernel/hostname";
 const START: [&str; 3] = ["pcs", "cluster", "start"];
 
-/// The nodes that are meant, other than this one; those of them that are members, or those that are not.
+/// Returns the selected nodes other than this node: the members if `are_members` is set, otherwise the non-members.
 fn others<'a>(cluster: &'a Cluster, named: &[String], all: bool, are_members: bool) -> Result<Vec<&'a str>> {
     let is = |name: &String, node: &ha_node::api::NodeStatus| base::text::same_name(name, &node.name);
     if let Some(name) = named.iter().find(|name| !cluster.nodes.iter().any(|node| is(name, node))) {
@@ -34,7 +34,7 @@ fn others<'a>(cluster: &'a Cluster, named: &[String], all: bool, are_members: bo
 }
 
 impl Session<'_, '_> {
-    /// Joins, and with `--wait` waits for quorum, for the other nodes that are meant, and for the services.
+    /// Joins the cluster. With `--wait`, waits for quorum, for the other selected nodes, and for the services.
     pub fn join(&mut self, named: &[String], all: bool) -> Result {
         self.in_earnest()?;
         if !all && !named.is_empty() && self.cluster()?.is_none() && self.are_others(named)? {
@@ -49,7 +49,7 @@ impl Session<'_, '_> {
         }
         let (begin, limit) = (Instant::now(), self.mode.wait.unwrap_or_default());
         let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
-        // No error: they may be on their way, or be members that this node has not met yet.
+        // Only warn, because these nodes may be starting, or may be members that this node has not contacted yet.
         for failed in self.on_others(&others(&cluster, named, all, false)?, &START) {
             self.report
                 .warn(format!("{failed}; that node starts by itself, or by `pcs cluster start` on it"));
@@ -61,7 +61,7 @@ impl Session<'_, '_> {
             let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
             let lacking = others(&cluster, named, all, false)?;
             let advice = format!("{} not in the cluster", quoted(lacking.clone()));
-            // The manager of services follows the node.
+            // The service manager starts after the node has joined.
             let is_there =
                 cluster.way == Way::Member && self.t.ask::<Value>(op::STATUS, &json!({}), QUICK).is_ok();
             if is_there && lacking.is_empty() {
@@ -82,7 +82,7 @@ impl Session<'_, '_> {
         }
     }
 
-    /// Whether none of `named` is this node, as far as that is known outside of the cluster.
+    /// Whether none of `named` is this node, as far as that can be determined outside the cluster.
     fn are_others(&self, named: &[String]) -> Result<bool> {
         let read = |path: &Path| std::fs::read_to_string(path).ok();
         let own = read(&self.t.root.join(ha_engine::NAME)).or_else(|| read(Path::new(HOST_NAME)));
@@ -129,7 +129,7 @@ impl Session<'_, '_> {
         self.report.say("Stopping Cluster...");
         self.flush();
         let limit = self.mode.wait.unwrap_or(LONG);
-        // Or each service would move to the last node, and be stopped there.
+        // Halt the services first. Otherwise each would move to the last node, only to be stopped there.
         let halts = staying.is_empty() && !others.is_empty() && quorum.quorate;
         if halts {
             self.halt(limit)?;

@@ -1,4 +1,4 @@
-//! Moves and bans that are constraints, and the switches of resources.
+//! Moves and bans that are implemented as constraints, and helpers for enabling and managing resources.
 
 use ha_conf::draft::{Element, is_clone, within};
 use serde_json::json;
@@ -9,14 +9,14 @@ use crate::work::{Expected, Work};
 const PREFER: &str = "cli-prefer-";
 const BAN: &str = "cli-ban-";
 
-/// What is to be moved or banned.
+/// A request to move or ban a resource.
 #[derive(Clone, Copy)]
 pub struct Order<'a> {
     pub id: &'a str,
     pub node: Option<&'a str>,
-    /// The promoted role alone.
+    /// Applies only to the promoted role.
     pub promoted: bool,
-    /// Seconds.
+    /// The constraint's lifetime in seconds.
     pub lifetime: Option<u64>,
 }
 
@@ -24,13 +24,13 @@ pub fn is_promotable(clone: &Element) -> bool {
     if clone.get("promotable").is_some() { clone.is_on("promotable") } else { clone.tag() == "master" }
 }
 
-/// When a constraint stops counting, seconds since 1970.
+/// When a constraint expires, in seconds since 1970.
 pub fn expiry(constraint: &Element) -> Option<u64> {
     constraint.get("expires")?.trim().parse().ok()
 }
 
 impl Work<'_> {
-    /// Whether `order` names what can be placed.
+    /// Checks that `order` names a resource that can be placed.
     pub fn check_order(&self, order: Order) -> Result {
         let Order { id, promoted, .. } = order;
         if self.conf.resource(id).is_none() && !self.conf.has_tree(id) {
@@ -47,7 +47,7 @@ impl Work<'_> {
         }
     }
 
-    /// The node that `order` names, or else the one where it runs.
+    /// Returns the node that `order` names, or else the node on which the resource runs.
     fn node_of(&self, order: Order) -> Result<String> {
         if let Some(node) = order.node {
             return self.node(node);
@@ -79,7 +79,7 @@ impl Work<'_> {
         self.report.tell("constraint", json!(id));
     }
 
-    /// Keeps a resource from a node; gives the constraint's id, and the node.
+    /// Bans a resource from a node. Returns the constraint's ID and the node.
     pub fn ban(&mut self, order: Order) -> Result<(String, String)> {
         self.check_order(order)?;
         let node = self.node_of(order)?;
@@ -92,7 +92,7 @@ impl Work<'_> {
         Ok((id, node))
     }
 
-    /// Holds a resource on the node that `order` names.
+    /// Pins a resource to the node that `order` names.
     pub fn prefer(&mut self, order: Order) -> Result {
         self.check_order(order)?;
         if let Some(clone) = self.conf.clone_of(order.id).filter(|_| !order.promoted) {
@@ -110,7 +110,7 @@ impl Work<'_> {
         Ok(())
     }
 
-    /// Takes away what moves and bans have left; gives the ids.
+    /// Removes the constraints that moves and bans have left, and returns their IDs.
     pub fn clear(&mut self, order: Order, only_expired: bool) -> Result<Vec<String>> {
         self.check_order(order)?;
         let (node, now) = (order.node.map(|node| self.node(node)).transpose()?, self.around.now());
@@ -125,7 +125,8 @@ impl Work<'_> {
         }))
     }
 
-    /// Warns of what keeps a resource from starting, or from being managed, though its own attribute allows it.
+    /// Warns about enclosing or contained resources that keep a resource from starting or from being managed, although its own
+    /// attribute allows it.
     pub fn warn_of_others(&mut self, id: &str, name: &str, value: &[&str]) {
         let way = self.conf.way_to(id);
         let inner = way.last().map(|own| within(own)).unwrap_or_default();
@@ -137,7 +138,8 @@ impl Work<'_> {
         all.into_iter().for_each(|warning| self.report.warn(warning));
     }
 
-    /// A resource, with the clone directly around it or what is directly in it: they are switched as one.
+    /// Returns a resource together with the clone directly around it or, for a clone, the resource directly inside it. They are
+    /// switched as one.
     pub fn with_its_clone(&self, id: &str) -> Vec<String> {
         let around = self.conf.parent(id).filter(|parent| is_clone(parent));
         let inside =

@@ -1,16 +1,17 @@
-//! Commands on other nodes, by root's ssh: a daemon that has left its cluster cannot be reached through it.
+//! Runs commands on other nodes through root's ssh, because a daemon that has left its cluster cannot be reached through the
+//! cluster.
 
 use std::process::{Command, Stdio};
 
 use crate::session::Session;
 
-/// Names another program with its options, which is given the node and the command.
+/// The environment variable that names an alternative program and its options. The program is passed the node and the command.
 const VARIABLE: &str = "PLINTH_SSH";
-/// It runs for all nodes at once, and so cannot ask for passwords.
+/// ssh runs for all nodes concurrently, so it cannot prompt for passwords.
 const SSH: &str = "ssh -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=10";
 
 impl Session<'_, '_> {
-    /// Runs `plinth` with `words` on all of `nodes` at once; gives what has gone wrong, a sentence for each node.
+    /// Runs `plinth` with `words` on all `nodes` concurrently. Returns an error message for each node that failed.
     pub fn on_others(&self, nodes: &[&str], words: &[&str]) -> Vec<String> {
         let ssh = self.t.variable(VARIABLE).filter(|ssh| !ssh.trim().is_empty()).unwrap_or(SSH);
         let ssh: Vec<&str> = ssh.split_whitespace().collect();

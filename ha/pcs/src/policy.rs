@@ -1,4 +1,4 @@
-//! What holds for all services: properties, defaults, and the modes of nodes.
+//! Cluster-wide settings: properties, defaults and node modes.
 
 use ha_conf::rm::{is_default, is_property, properties};
 
@@ -6,11 +6,11 @@ use crate::error::{Result, quoted, refuse};
 use crate::words::{Pairs, assign, attributes};
 use crate::work::Work;
 
-/// Properties that the cluster says itself. Files that were written for pacemaker have them.
+/// Properties that the cluster reports itself. Files written for Pacemaker contain them.
 pub const TOLD: [&str; 3] = ["cluster-infrastructure", "cluster-name", "dc-version"];
 
 impl Work<'_> {
-    /// The attributes of `rm` that are of a kind.
+    /// The attributes of `rm` whose names match `is_of_kind`.
     pub fn settings(&self, is_of_kind: fn(&str) -> bool) -> Pairs {
         attributes(self.conf.rm(), &[]).into_iter().filter(|(name, _)| is_of_kind(name)).collect()
     }
@@ -19,7 +19,7 @@ impl Work<'_> {
         self.conf.rm().named("op-defaults").flat_map(|defaults| attributes(defaults, &[])).collect()
     }
 
-    /// What holds where nothing is set.
+    /// The default values of the properties.
     pub fn usual_properties(&self) -> Pairs {
         let told =
             TOLD.into_iter().zip(["plinth", self.conf.cluster().text("name"), env!("CARGO_PKG_VERSION")]);
@@ -74,7 +74,7 @@ impl Work<'_> {
         })
     }
 
-    /// `mode`: `standby` or `maintenance`.
+    /// Turns a node's `mode`, which is `standby` or `maintenance`, on or off.
     pub fn switch_node(&mut self, name: &str, mode: &str, on: bool) -> Result {
         let node = self.node(name)?;
         self.conf.set_node(&node, mode, on);

@@ -1,4 +1,4 @@
-//! What is asked of a cluster that runs: wishes, waiting, and where resources are.
+//! Operations on a running cluster: sending requests, waiting, and locating resources.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -17,16 +17,16 @@ use crate::error::{Error, NOT_RUNNING, Result, plural, quoted, refuse, refuse_al
 use crate::session::Session;
 use crate::work::Expected;
 
-/// What `--wait` without a number waits for.
+/// The timeout of `--wait` without a value.
 pub const LONG: Duration = Duration::from_secs(3600);
 
-/// The instances of a resource, or of those in it, whatever they are doing.
+/// The instances of a resource, or of the resources inside it, in any state.
 pub fn instances<'a>(rm: &Rm, status: &'a Status, id: &str) -> Vec<&'a InstanceStatus> {
     let own = &rm.resources[rm.named(id).unwrap_or_default()];
     status.instances.iter().filter(|instance| own.iter().any(|r| r.name == instance.resource)).collect()
 }
 
-/// The nodes that have all of it that is to run, each with its role.
+/// The nodes on which all enabled parts of the resource run, each with its role.
 fn places<'a>(rm: &Rm, status: &'a Status, id: &str) -> Vec<(&'a str, Role)> {
     let own = &rm.resources[rm.named(id).unwrap_or_default()];
     let last = own.iter().take_while(|resource| !resource.meta.stopped).last().or(own.last());
@@ -37,7 +37,7 @@ fn places<'a>(rm: &Rm, status: &'a Status, id: &str) -> Vec<(&'a str, Role)> {
     whole.filter_map(|instance| Some((instance.node.as_str(), instance.role?))).collect()
 }
 
-/// `resource 'a' is running on node 'n1'`
+/// Describes where a resource runs, such as `resource 'a' is running on node 'n1'`.
 fn whereabouts(rm: &Rm, status: &Status, id: &str) -> String {
     let places = places(rm, status, id);
     let clone = rm.named(id).and_then(|own| rm.service_of(own.start).clone);
@@ -64,7 +64,7 @@ fn mistakes(all: Vec<ha_conf::Problem>) -> Error {
 }
 
 impl Session<'_, '_> {
-    /// Services and their configuration, as they are now.
+    /// The current services and their configuration.
     pub fn seen(&self) -> Result<Seen> {
         if self.mode.file.is_some() {
             return refuse("Specified option '-f' is not supported in this command");
@@ -85,12 +85,12 @@ impl Session<'_, '_> {
         })
     }
 
-    /// The same where a cluster runs, and is what the command is about.
+    /// Like `seen`, but returns `None` if no cluster is running or the command works on a file.
     pub fn seen_if_live(&self) -> Result<Option<Seen>> {
         if self.mode.file.is_some() || self.cluster()?.is_none() { Ok(None) } else { self.seen().map(Some) }
     }
 
-    /// The same with the cluster's name; of a file, as if nothing ran.
+    /// Like `seen`, with the cluster's name. For a file, reports the status as if nothing were running.
     pub fn seen_or_idle(&self) -> Result<(String, Seen)> {
         if self.mode.file.is_none() {
             return Ok((self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?.name, self.seen()?));
@@ -111,7 +111,7 @@ impl Session<'_, '_> {
         Ok((conf.name, Seen::of(&text, status)))
     }
 
-    /// The lines of resources that `crm_mon` has: all, or those of the service that `id` is in.
+    /// Prints the resource lines as `crm_mon` does: all of them, or those of the service that contains `id`.
     pub fn show_resources(&mut self, id: Option<&str>, inactive: bool) -> Result {
         let (_, mut seen) = self.seen_or_idle()?;
         let own = id
@@ -134,7 +134,7 @@ impl Session<'_, '_> {
         Ok(())
     }
 
-    /// Where a resource runs, in the words of `crm_resource --locate`.
+    /// Prints where a resource runs, in the format of `crm_resource --locate`.
     pub fn locate(&mut self, id: &str) -> Result {
         let (Seen { rm, status, .. }, _) = self.seen_with(Some(id), None)?;
         let places = places(&rm, &status, id);
@@ -150,7 +150,7 @@ impl Session<'_, '_> {
         Ok(())
     }
 
-    /// Waits until the cluster has done all that follows from `config_version`.
+    /// Waits until the cluster has finished all actions that follow from `config_version`.
     pub fn settle(&mut self, config_version: u64, limit: Duration) -> Result<Status> {
         self.flush();
         let begin = Instant::now();
@@ -178,7 +178,7 @@ impl Session<'_, '_> {
         }
     }
 
-    /// `--wait` after the cluster was given `text`.
+    /// Implements `--wait` after `text` has been submitted to the cluster.
     pub fn await_expected(&mut self, text: &str, expected: &[(String, Expected)]) -> Result {
         let Some(limit) = self.mode.wait.filter(|_| !self.mode.dry_run) else { return Ok(()) };
         let (version, rm) =
@@ -188,7 +188,7 @@ impl Session<'_, '_> {
         self.judge(&rm, &status, expected)
     }
 
-    /// Says where resources are; an error where that is not what was expected.
+    /// Reports where resources run, and fails if that is not what was expected.
     pub fn judge(&mut self, rm: &Rm, status: &Status, expected: &[(String, Expected)]) -> Result {
         let mut errors = Vec::new();
         for (id, expected) in expected {
@@ -212,7 +212,7 @@ impl Session<'_, '_> {
         refuse_all(errors)
     }
 
-    /// Its failures, and why the cluster has decided as it has: each on a line of its own.
+    /// Lists a resource's failures and the reasons for the cluster's decisions, one per line.
     fn reasons(&self, rm: &Rm, status: &Status, id: &str) -> String {
         let own = &rm.resources[rm.named(id).unwrap_or_default()];
         let mut lines = Vec::new();
@@ -231,7 +231,7 @@ impl Session<'_, '_> {
         lines.iter().filter(|line| !line.is_empty()).map(|line| format!("\n  {line}")).collect()
     }
 
-    /// What the cluster is like once it has done all that follows; none where that was only to be shown.
+    /// Sends a request, and returns the status once the cluster has finished all resulting actions. Returns `None` for a dry run.
     fn wish(&mut self, wish: Wish) -> Result<Option<Status>> {
         if self.mode.dry_run {
             return self.show_steps(&Preview { text: None, wish: Some(wish) }).map(|()| None);
@@ -247,7 +247,7 @@ impl Session<'_, '_> {
         }
     }
 
-    /// The cluster, if it has this resource and this node; the node as it spells it.
+    /// Returns the cluster's state if it has this resource and this node, along with the node's name as configured.
     fn seen_with(&self, id: Option<&str>, node: Option<&str>) -> Result<(Seen, Option<String>)> {
         let seen = self.seen()?;
         if let Some(id) = id.filter(|id| seen.rm.named(id).is_none()) {
@@ -258,7 +258,7 @@ impl Session<'_, '_> {
         Ok((seen, node))
     }
 
-    /// Moves a resource, or the promoted role of a clone, and leaves no constraint.
+    /// Moves a resource, or the promoted role of a clone, without leaving a constraint.
     pub fn relocate(&mut self, id: &str, node: Option<&str>, promoted: bool) -> Result {
         let (Seen { rm, status: before, .. }, node) = self.seen_with(Some(id), node)?;
         let clone = rm.named(id).and_then(|own| rm.service_of(own.start).clone);
@@ -288,7 +288,7 @@ impl Session<'_, '_> {
         Ok(())
     }
 
-    /// Forgets failures, and says what has come of that.
+    /// Clears failures, and reports the outcome.
     pub fn cleanup(&mut self, id: Option<&str>, node: Option<&str>) -> Result {
         let (Seen { rm, status: before, .. }, node) = self.seen_with(id, node)?;
         let wish = Wish::Cleanup { resource: id.map(Into::into), node: node.clone() };

@@ -1,4 +1,4 @@
-//! Where the configuration comes from and where a change goes: a file, the cluster, or this node's own cluster.conf.
+//! Reads the configuration from, and writes changes to, a file, the cluster, or this node's own cluster.conf.
 
 use std::io::IsTerminal;
 use std::os::unix::fs::PermissionsExt;
@@ -16,12 +16,12 @@ use crate::error::{Error, NOT_RUNNING, Result, refuse};
 use crate::surroundings::Machine;
 use crate::work::{Remark, Report, Tried, Work};
 
-/// For how long a change is made again while those of others come first.
+/// How long a change is retried while other changes are committed first.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Between two tries, at most.
+/// The maximum pause between two attempts.
 const PAUSE_MS: u32 = 100;
 
-/// How the two tools begin their lines.
+/// The prefixes that each of the two tools gives its messages.
 #[derive(Clone, Copy)]
 pub struct Voice {
     pub error: &'static str,
@@ -29,15 +29,15 @@ pub struct Voice {
     pub plain: &'static str,
 }
 
-/// What holds for any command.
+/// The options common to all commands.
 #[derive(Clone, Debug, Default)]
 pub struct Mode {
-    /// In the place of the cluster.
+    /// A file to work on instead of the cluster.
     pub file: Option<PathBuf>,
     pub json: bool,
     pub dry_run: bool,
     pub force: bool,
-    /// For how long the cluster is waited for after a change.
+    /// How long to wait for the cluster after a change.
     pub wait: Option<Duration>,
 }
 
@@ -46,7 +46,7 @@ pub struct Session<'a, 't> {
     pub mode: Mode,
     pub report: Report,
     voice: Voice,
-    /// So many of the remarks are printed.
+    /// Number of remarks that have already been printed.
     told: usize,
 }
 
@@ -55,7 +55,7 @@ impl<'a, 't> Session<'a, 't> {
         Session { t, mode, report: Report::default(), voice, told: 0 }
     }
 
-    /// Prints what there is to say so far, unless it is to be JSON.
+    /// Prints the output so far, unless the output format is JSON.
     pub fn flush(&mut self) {
         if self.mode.json {
             return;
@@ -72,7 +72,7 @@ impl<'a, 't> Session<'a, 't> {
         self.t.print(&if is_exact { out } else { harmless(&out) });
     }
 
-    /// Prints the rest; gives the exit code.
+    /// Prints the remaining output, and returns the exit code.
     pub fn end(mut self, done: &Result, usage: &str) -> i32 {
         self.flush();
         let errors = match done {
@@ -103,7 +103,7 @@ impl<'a, 't> Session<'a, 't> {
         i32::from(done.is_err())
     }
 
-    /// For what can only be done to the cluster itself.
+    /// Rejects a file or a dry run, for commands that can only act on the live cluster.
     pub fn in_earnest(&self) -> Result {
         match self.mode.file.is_some() || self.mode.dry_run {
             true => refuse("this is done to the cluster itself: it cannot be tried out"),
@@ -111,7 +111,7 @@ impl<'a, 't> Session<'a, 't> {
         }
     }
 
-    /// The cluster that this node is in.
+    /// The cluster that this node is in, if any.
     pub fn cluster(&self) -> Result<Option<Cluster>> {
         match tool::view(&self.t.root, "cluster.status") {
             Err(e) if is_absent(&e) => Ok(None),
@@ -119,12 +119,12 @@ impl<'a, 't> Session<'a, 't> {
         }
     }
 
-    /// The text that the cluster goes by; none where this node is in no cluster.
+    /// The configuration text that the cluster is using, or `None` if this node is not in a cluster.
     pub fn live_text(&self) -> Result<Option<String>> {
         let begin = Instant::now();
         loop {
             let Some(cluster) = self.cluster()? else { return Ok(None) };
-            // The manager of services hears of a change a moment after the node.
+            // The service manager learns of a change shortly after the node does.
             let is_fresh =
                 |text: &str| ha_conf::parse(text).is_ok_and(|c| c.version >= cluster.config_version);
             let why = match self.t.ask::<String>(op::CONFIGURATION, &json!({}), QUICK) {
@@ -150,7 +150,7 @@ impl<'a, 't> Session<'a, 't> {
         }
     }
 
-    /// What counts where no cluster runs.
+    /// The file to use if no cluster is running.
     fn own_file(&self) -> Result<PathBuf> {
         let own = self.t.root.join(CONFIG);
         if own.exists() {
@@ -160,7 +160,7 @@ impl<'a, 't> Session<'a, 't> {
         }
     }
 
-    /// Runs `command` on the configuration, and makes its change valid.
+    /// Runs `command` on the configuration, and commits its change.
     pub fn work(&mut self, command: &dyn Fn(&mut Work) -> Result) -> Result {
         if let Some(path) = self.mode.file.clone() {
             if self.mode.wait.is_some() {
@@ -180,7 +180,7 @@ impl<'a, 't> Session<'a, 't> {
         self.work_on_file(&self.own_file()?, command)
     }
 
-    /// What `command` says of the configuration. Nothing is changed.
+    /// Runs `command` and returns its report, without changing anything.
     pub fn try_out(&self, command: &dyn Fn(&mut Work) -> Result) -> Result<Report> {
         let machine = Machine::new(&self.t.root, self.mode.file.is_none());
         let tried = Work::attempt(&self.text()?, 0, &machine, self.mode.force, command);
@@ -241,8 +241,8 @@ impl<'a, 't> Session<'a, 't> {
                     return self.await_expected(&text, &expected);
                 }
                 Err(CallError::Refused(failure)) if came_second(&failure) && begin.elapsed() < PATIENCE => {
-                    // A greater number on an old text would undo what came between. One that is refused twice, while no change is
-                    // under way and none has become valid, was used up by a change that failed.
+                    // Raising the version of an outdated text would undo the changes made in between. If the same version is
+                    // refused twice, while no change is in flight and none has been committed, a failed change has used it up.
                     let refused = Some((version, version_in_use(&failure)));
                     if std::mem::replace(&mut last, refused) == refused {
                         taken = taken.max(version_in_use(&failure));
@@ -266,7 +266,7 @@ impl<'a, 't> Session<'a, 't> {
         self.report.say("Nothing was changed: this is what would be.");
     }
 
-    /// What the cluster would do.
+    /// Prints the steps that the cluster would take.
     pub fn show_steps(&mut self, preview: &Preview) -> Result {
         let steps: Vec<Vec<String>> = self.t.ask(op::PREVIEW, preview, SLOW)?;
         self.report.line(if steps.is_empty() { "Nothing would be started or stopped." } else { "Steps:" });
@@ -278,7 +278,7 @@ impl<'a, 't> Session<'a, 't> {
     }
 }
 
-/// A copy of the configuration. It has the passwords of fence devices in it.
+/// Writes a copy of the configuration, which contains the passwords of fence devices.
 pub fn write(path: &Path, text: &str) -> Result {
     let written = match std::fs::metadata(path) {
         Ok(old) if !old.is_file() => std::fs::write(path, text),
@@ -291,7 +291,7 @@ pub fn write(path: &Path, text: &str) -> Result {
     written.map_err(|e| format!("{}: {e}", path.display()).into())
 }
 
-/// With no control characters but tabs and the ends of lines.
+/// Makes all control characters except tabs and line endings safe to print.
 fn harmless(text: &str) -> String {
     let line = |line: &str| line.split('\t').map(base::text::shown).collect::<Vec<_>>().join("\t");
     text.replace("\r\n", "\n").split('\n').map(line).collect::<Vec<_>>().join("\n")
@@ -301,19 +301,19 @@ fn came_second(failure: &Failure) -> bool {
     failure.kind == "not_newer" || failure.kind == Failure::BUSY
 }
 
-/// The number that a refusal says is given out; a change that failed has used one up, too.
+/// The version that a refusal reports as already used. A failed change also uses up a version.
 fn version_in_use(failure: &Failure) -> u64 {
     let after = failure.message.split_once("Current config_version ::").map(|(_, after)| after);
     after.and_then(|after| after.split_whitespace().next()?.parse().ok()).unwrap_or_default()
 }
 
-/// Not the same for commands that began together.
+/// Sleeps for a varying time, so that commands that started together do not retry in lockstep.
 fn pause() {
     let nanos = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().subsec_nanos();
     std::thread::sleep(Duration::from_millis((1 + nanos / 1000 % PAUSE_MS).into()));
 }
 
-/// The lines of `one` that `other` lacks, whatever they are indented by.
+/// The lines of `one` that `other` lacks, ignoring indentation.
 fn lines_beyond<'a>(one: &'a str, other: &str) -> Vec<&'a str> {
     let (mut own, mut others): (Vec<&str>, Vec<&str>) = (one.lines().collect(), other.lines().collect());
     while own.last().is_some_and(|last| others.last() == Some(last)) {

@@ -1,4 +1,4 @@
-//! What a change of the configuration may ask of the machine.
+//! The host information that a configuration change may query.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -12,27 +12,27 @@ use ha_node::api::Cluster;
 use serde_json::json;
 
 pub trait Surroundings {
-    /// What a resource agent says of itself.
+    /// Returns a resource agent's metadata.
     fn agent(&self, name: &str) -> Result<Metadata, String>;
-    /// All resource agents, by their whole names.
+    /// Lists all resource agents by their full names.
     fn agents(&self) -> Vec<String>;
-    /// What a fence agent says of itself.
+    /// Returns a fence agent's metadata.
     fn fence_agent(&self, name: &str) -> Known;
-    /// What runs; none where no cluster goes by the configuration that is changed.
+    /// Returns the status of the services, or `None` if no running cluster uses the configuration being changed.
     fn status(&self) -> Option<Status>;
     /// The name of this node in that cluster.
     fn own_node(&self) -> Option<String>;
-    /// A file that the command line names.
+    /// Reads a file that the command line names.
     fn read(&self, path: &str) -> Result<String, String>;
-    /// Seconds since 1970.
+    /// The current time, in seconds since 1970.
     fn now(&self) -> u64;
 }
 
-/// This one.
+/// The local host.
 pub struct Machine {
     root: Root,
     is_live: bool,
-    /// A change may have to be made again.
+    /// Results are cached, because a change may have to be retried.
     agents: RefCell<BTreeMap<String, Result<Metadata, String>>>,
     files: RefCell<BTreeMap<String, Result<String, String>>>,
 }
@@ -63,7 +63,7 @@ impl Surroundings for Machine {
     }
 
     fn fence_agent(&self, name: &str) -> Known {
-        // Any other program would be run for the question.
+        // Without this check, the query would run an arbitrary program.
         match name.rsplit('/').next().is_some_and(|file| file.starts_with("fence_")) {
             true => ha_engine::describe_agent(name),
             false => Known::Missing("the names of fence agents begin with fence_".into()),
@@ -91,7 +91,7 @@ impl Surroundings for Machine {
     }
 }
 
-/// No machine: each agent is there and takes anything, nothing runs, and each file is the same.
+/// A mock host: every agent exists and accepts any parameters, nothing runs, and all files have the same contents.
 #[cfg(feature = "fuzzing")]
 pub struct Nowhere<'a> {
     pub file: &'a str,
@@ -128,7 +128,7 @@ impl Surroundings for Nowhere<'_> {
     }
 }
 
-/// No machine, but for what its fence agents say of themselves. Nothing is known of resource agents.
+/// A host that provides only the metadata of fence agents. Nothing is known about resource agents.
 pub struct Agents<'a>(pub &'a dyn Fn(&str) -> Known);
 
 impl Surroundings for Agents<'_> {

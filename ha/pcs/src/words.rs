@@ -1,4 +1,4 @@
-//! What command lines of both tools are made of.
+//! Command-line parsing shared by both tools.
 
 use ha_conf::draft::Element;
 use ha_conf::rm::Score;
@@ -7,7 +7,7 @@ use crate::error::{Result, refuse};
 
 pub type Pairs = Vec<(String, String)>;
 
-/// `name=value` words.
+/// Parses `name=value` words.
 pub fn pairs(words: &[String]) -> Result<Pairs> {
     let mut all = Pairs::new();
     for word in words {
@@ -32,12 +32,13 @@ pub fn value_of<'a>(pairs: &'a Pairs, name: &str) -> Option<&'a str> {
     pairs.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
 }
 
-/// Takes one out.
+/// Removes the pair with this name, and returns its value.
 pub fn take(pairs: &mut Pairs, name: &str) -> Option<String> {
     Some(pairs.remove(pairs.iter().position(|(own, _)| own == name)?).1)
 }
 
-/// Gives `element` the attributes; an empty value takes one away. Those that are `fixed` say what the element is.
+/// Sets attributes on `element`. An empty value removes an attribute. The `fixed` attributes identify the element and cannot be
+/// set.
 pub fn assign(element: &mut Element, pairs: &Pairs, fixed: &[&str]) -> Result {
     if let Some((name, _)) = pairs.iter().find(|(name, _)| fixed.contains(&name.as_str())) {
         return refuse(format!("'{name}' cannot be given as an option"));
@@ -46,12 +47,12 @@ pub fn assign(element: &mut Element, pairs: &Pairs, fixed: &[&str]) -> Result {
     Ok(())
 }
 
-/// The same for meta attributes of a resource.
+/// Like `assign`, for the meta attributes of a resource.
 pub fn assign_meta(resource: &mut Element, pairs: &Pairs) -> Result {
     assign(resource, pairs, &["id", "agent"])
 }
 
-/// The attributes of `element` but for some.
+/// The attributes of `element`, except those in `but`.
 pub fn attributes(element: &Element, but: &[&str]) -> Pairs {
     element
         .attributes()
@@ -81,7 +82,7 @@ pub fn assign_parameters(primitive: &mut Element, pairs: &Pairs) -> Result {
     Ok(())
 }
 
-/// The words before the first of `keywords`, and each of these with the words that follow it.
+/// Returns the words before the first of `keywords`, and each keyword with the words that follow it.
 pub fn sections<'a>(words: &'a [String], keywords: &[&str]) -> (&'a [String], Vec<(&'a str, &'a [String])>) {
     let end = |words: &[String]| {
         words.iter().position(|word| keywords.contains(&word.as_str())).unwrap_or(words.len())
@@ -100,7 +101,7 @@ pub fn strs(words: &[String]) -> Vec<&str> {
     words.iter().map(String::as_str).collect()
 }
 
-/// Whether `id` can name a `what`.
+/// Checks that `id` is a valid name for a `what`.
 pub fn check_id(id: &str, what: &str) -> Result {
     let begins = |c: char| c.is_ascii_alphabetic() || c == '_';
     let goes_on = |c: &char| begins(*c) || c.is_ascii_digit() || "-.".contains(*c);
@@ -119,7 +120,7 @@ pub fn score(word: &str) -> Result<Score> {
         .ok_or_else(|| format!("invalid score '{word}', use integer or INFINITY or -INFINITY").into())
 }
 
-/// A role by today's name.
+/// Returns the current name of a role.
 pub fn role(word: &str) -> Option<&'static str> {
     match word.to_ascii_lowercase().as_str() {
         "started" => Some("Started"),
@@ -130,7 +131,7 @@ pub fn role(word: &str) -> Option<&'static str> {
     }
 }
 
-/// Seconds of a duration of ISO 8601 (`PT1H30M`), or of one as cluster.conf has them (`90min`).
+/// Parses an ISO 8601 duration (`PT1H30M`) or a cluster.conf duration (`90min`) into seconds.
 pub fn lifetime(word: &str) -> Result<u64> {
     const DAY: u64 = 86_400;
     let sum = |mut rest: &str, units: &[(char, u64)]| {
@@ -154,13 +155,13 @@ pub fn lifetime(word: &str) -> Result<u64> {
     seconds.filter(|seconds| *seconds > 0).ok_or_else(wrong)
 }
 
-/// Blanks behind the `\` that continues a line come with what is copied from a page.
+/// Strips blanks after a line-continuation `\`. Text copied from a web page often has them.
 pub fn without_padding(line: &str) -> &str {
     Some(line.trim_end()).filter(|line| line.ends_with('\\')).unwrap_or(line)
 }
 
-/// The commands of a script with the numbers of their lines. Words are quoted as for a shell, `\` continues a line, and `#` at its
-/// beginning makes it a comment.
+/// Splits a script into commands, each with its line number. Words are quoted as in a shell, `\` continues a line, and `#` at the
+/// start of a line makes it a comment.
 pub fn script(text: &str) -> Result<Vec<(usize, Vec<String>)>> {
     let (mut all, mut words, mut word) = (Vec::new(), Vec::new(), None::<String>);
     let (mut quote, mut line, mut first) = (None, 1, 1);
@@ -197,7 +198,7 @@ pub fn script(text: &str) -> Result<Vec<(usize, Vec<String>)>> {
     Ok(all)
 }
 
-/// `value` as [`script`] reads it back.
+/// Quotes `value` so that [`script`] reads it back unchanged.
 pub fn quote(value: &str) -> String {
     if !value.is_empty() && value.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c)) {
         return value.into();

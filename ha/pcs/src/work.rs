@@ -1,4 +1,4 @@
-//! One try of a command on one text of cluster.conf. It has no effect but its result, so it can be made again.
+//! One attempt to run a command on one text of cluster.conf. It has no side effects, so it can be retried.
 
 use ha_conf::draft::{Draft, Element, within};
 use ha_conf::{PROBLEMS_MAX, Problem};
@@ -7,16 +7,16 @@ use serde_json::{Map, Value};
 use crate::error::{Error, Result, refuse};
 use crate::surroundings::Surroundings;
 
-/// What a command has to say.
+/// The output of a command.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// For standard output.
+    /// The text for standard output.
     pub out: String,
-    /// `out` is read back, and only a terminal is spared its control characters.
+    /// `out` is meant to be read back, so its control characters are sanitised only for a terminal.
     pub is_exact: bool,
-    /// For standard error.
+    /// The messages for standard error.
     pub remarks: Vec<Remark>,
-    /// In the place of `out`.
+    /// The JSON output, which replaces `out` if JSON is requested.
     pub json: Map<String, Value>,
 }
 
@@ -51,7 +51,7 @@ impl Report {
     }
 }
 
-/// What `--wait` is for.
+/// The state that `--wait` expects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expected {
     Running,
@@ -59,29 +59,29 @@ pub enum Expected {
     On(String),
     NotOn(String),
     Promoted(String),
-    /// It is only said where it is.
+    /// Any state. The resource's location is only reported.
     Anything,
 }
 
 pub struct Work<'a> {
     pub conf: Draft,
     pub around: &'a dyn Surroundings,
-    /// What agents say against a change does not count.
+    /// Override the objections that come from agents.
     pub force: bool,
     pub report: Report,
     pub expected: Vec<(String, Expected)>,
 }
 
-/// What a try has come to.
+/// The result of one attempt.
 pub struct Tried {
     pub report: Report,
     pub expected: Vec<(String, Expected)>,
-    /// The next configuration and its version; none where nothing changes.
+    /// The new configuration and its version, or `None` if nothing changes.
     pub next: Result<Option<(String, u64)>>,
 }
 
 impl Work<'_> {
-    /// Runs `command` on `text`. A change gets a version above the text's own and above `taken`.
+    /// Runs `command` on `text`. A change gets a version above both the text's version and `taken`.
     pub fn attempt(
         text: &str,
         taken: u64,
@@ -99,7 +99,7 @@ impl Work<'_> {
         let mut work = Work { conf, around, force, report: Report::default(), expected: Vec::new() };
         let next = command(&mut work).and_then(|()| work.conclude(text, taken));
         if next.is_err() {
-            // What it has said of its steps is not true.
+            // The command failed, so its messages about completed steps are no longer true.
             work.report.remarks.retain(|remark| matches!(remark, Remark::Warning(_)));
             work.report.json.clear();
         }
@@ -137,7 +137,7 @@ impl Work<'_> {
         Ok(Some((text, version)))
     }
 
-    /// Says all that is to be said of the configuration as it is.
+    /// Reports all errors and warnings for the current configuration.
     pub fn verify(&mut self) -> Result {
         let found = findings(&self.conf.text()?)
             .map_err(|all| Error::Said(all.iter().map(ToString::to_string).collect()))?;
@@ -145,14 +145,14 @@ impl Work<'_> {
         Ok(())
     }
 
-    /// Says that a list of resources is not all there is.
+    /// Notes that a resource listing omits rgmanager-style services, if there are any.
     pub fn mention_trees(&mut self) {
         if self.conf.rm().children().any(|child| matches!(child.tag(), "service" | "vm")) {
             self.report.say("Services in rgmanager's words are not shown: `rg_test test` lists them.");
         }
     }
 
-    /// Whether `id` is a fence device, which runs nowhere: it is said that `what` is left out then.
+    /// Returns whether `id` is a fence device, which runs on no particular node. If so, warns that `what` is ignored.
     pub fn passes_over(&mut self, id: &str, what: &str) -> bool {
         let is_device = self.conf.resource(id).is_none() && self.conf.device(id).is_some();
         if is_device {
@@ -163,7 +163,7 @@ impl Work<'_> {
         is_device
     }
 
-    /// What `--force` overrides: a warning with it, and otherwise one more of `errors`.
+    /// Reports a problem that `--force` overrides: as a warning with `--force`, and otherwise by adding it to `errors`.
     pub fn doubt(&mut self, what: String, errors: &mut Vec<String>) {
         if self.force {
             self.report.warn(what);
@@ -172,7 +172,7 @@ impl Work<'_> {
         }
     }
 
-    /// A resource; `missing` is said where there is none.
+    /// Finds a resource, or fails with the message `missing`.
     pub fn resource(&self, id: &str, missing: impl Into<String>) -> Result<&Element> {
         match self.conf.resource(id) {
             Some(resource) => Ok(resource),
@@ -183,7 +183,7 @@ impl Work<'_> {
         }
     }
 
-    /// A node's name as the file has it.
+    /// Returns a node's name as the file spells it.
     pub fn node(&self, name: &str) -> Result<String> {
         let missing = || format!("Node '{name}' does not appear to exist in configuration").into();
         self.conf.node(name).ok_or_else(missing)
@@ -193,19 +193,19 @@ impl Work<'_> {
         self.expected.push((id.into(), expected));
     }
 
-    /// Says which constraints went with a resource.
+    /// Reports the constraints that were removed together with a resource.
     pub fn removed(&mut self, constraints: Vec<String>) {
         constraints.into_iter().for_each(|id| self.report.say(format!("Removing Constraint - {id}")));
     }
 
-    /// The ids of a resource and of all in it.
+    /// The IDs of a resource and of all resources inside it.
     pub fn family(&self, id: &str) -> Vec<String> {
         let inner = self.conf.resource(id).map(within).unwrap_or_default();
         std::iter::once(id).chain(inner.iter().map(|inner| inner.id())).map(Into::into).collect()
     }
 }
 
-/// What the readers of the file and of its services remark on.
+/// The notes and warnings from parsing the file and its services.
 fn findings(text: &str) -> std::result::Result<Vec<String>, Vec<Problem>> {
     let (file, services) = (ha_conf::read(text)?, ha_conf::rm::read(text)?);
     let all = [file.notes, file.warnings, services.notes, services.warnings];

@@ -1,4 +1,4 @@
-//! The calls for which there is no safe way.
+//! The system calls that have no safe API.
 
 #![allow(unsafe_code)]
 
@@ -10,28 +10,29 @@ fn checked(result: libc::c_int) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Makes an open /dev/net/tun the TAP device `name`, which has no offloads and stays when that is closed.
+/// Attaches an open /dev/net/tun to the TAP device `name`. The device has no offloads, and persists after the descriptor is
+/// closed.
 pub fn attach_tap(tun: &OwnedFd, name: &str) -> io::Result<()> {
     // struct ifreq
     let mut request = [0_u8; 40];
     request[..name.len()].copy_from_slice(name.as_bytes());
     request[16..18].copy_from_slice(&((libc::IFF_TAP | libc::IFF_NO_PI) as u16).to_ne_bytes());
-    // SAFETY: the request has the size of an ifreq, and is there until the call returns.
+    // SAFETY: the request has the size of an ifreq, and is valid until the call returns.
     checked(unsafe { libc::ioctl(tun.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr()) })?;
     for (question, value) in [(libc::TUNSETOFFLOAD, 0 as libc::c_ulong), (libc::TUNSETPERSIST, 1)] {
-        // SAFETY: both take a number, and no pointer.
+        // SAFETY: both ioctls take an integer, not a pointer.
         checked(unsafe { libc::ioctl(tun.as_raw_fd(), question, value) })?;
     }
     Ok(())
 }
 
-/// Sets an option that is a number.
+/// Sets an integer socket option.
 pub fn set_option(socket: &OwnedFd, level: libc::c_int, name: libc::c_int, value: u32) -> io::Result<()> {
-    // SAFETY: the value has these four bytes, and is there until the call returns.
+    // SAFETY: the value is four bytes long, and is valid until the call returns.
     checked(unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), 4) })
 }
 
-/// Asks for an option whose question and answer are both all of `buffer`.
+/// Gets a socket option that uses all of `buffer` for both its request and its reply.
 pub fn get_option(
     socket: &OwnedFd,
     level: libc::c_int,
@@ -39,18 +40,18 @@ pub fn get_option(
     buffer: &mut [u8],
 ) -> io::Result<()> {
     let mut bytes = buffer.len() as libc::socklen_t;
-    // SAFETY: the buffer has so many bytes, and both are there until the call returns.
+    // SAFETY: `bytes` is the buffer's length, and both are valid until the call returns.
     checked(unsafe {
         libc::getsockopt(socket.as_raw_fd(), level, name, buffer.as_mut_ptr().cast(), &raw mut bytes)
     })
 }
 
-/// A packet with its header, and the addresses that choose its route.
+/// A packet with its IP header, and the addresses that select its route.
 pub struct Leaving<'a> {
     pub from: Option<IpAddr>,
     pub to: IpAddr,
     pub packet: &'a [u8],
-    /// The firewall mark for routing rules. It counts only together with `from`.
+    /// The firewall mark for routing rules. It applies only together with `from`.
     pub mark: u32,
 }
 
@@ -65,7 +66,7 @@ struct Source {
 
 impl Source {
     fn new(from: IpAddr, mark: u32) -> Source {
-        // SAFETY: it has only numbers, for which zeros are valid.
+        // SAFETY: the struct holds only integers, for which zero is valid.
         let mut source: Source = unsafe { std::mem::zeroed() };
         let (level, kind, bytes) = match from {
             IpAddr::V4(ip) => {
@@ -85,7 +86,7 @@ impl Source {
     }
 }
 
-/// As a struct sockaddr_in or sockaddr_in6.
+/// Encodes `ip` as a `struct sockaddr_in` or `struct sockaddr_in6`.
 fn socket_address(ip: IpAddr) -> [u8; 28] {
     let mut address = [0; 28];
     match ip {
@@ -97,7 +98,7 @@ fn socket_address(ip: IpAddr) -> [u8; 28] {
     address
 }
 
-/// Sends them by a raw socket in few calls, and tells `failed` of each that the kernel does not take.
+/// Sends packets on a raw socket in batches, and calls `failed` for each packet that the kernel rejects.
 pub fn send_all(socket: &OwnedFd, packets: &[Leaving<'_>], failed: &mut dyn FnMut(io::Error)) {
     let part = |leaving: &Leaving<'_>| {
         let data = libc::iovec {
@@ -108,7 +109,7 @@ pub fn send_all(socket: &OwnedFd, packets: &[Leaving<'_>], failed: &mut dyn FnMu
     };
     let mut parts: Vec<_> = packets.iter().map(part).collect();
     let message = |(to, data, source): &mut ([u8; 28], libc::iovec, Option<Source>)| {
-        // SAFETY: it has numbers and pointers, for which zeros are valid.
+        // SAFETY: the struct holds only integers and pointers, for which zero is valid.
         let mut message: libc::mmsghdr = unsafe { std::mem::zeroed() };
         let header = &mut message.msg_hdr;
         (header.msg_name, header.msg_namelen) = (to.as_mut_ptr().cast(), to.len() as _);
@@ -122,7 +123,8 @@ pub fn send_all(socket: &OwnedFd, packets: &[Leaving<'_>], failed: &mut dyn FnMu
     let mut messages: Vec<_> = parts.iter_mut().map(message).collect();
     let mut at = 0;
     while let Some(rest) = messages.get_mut(at..).filter(|rest| !rest.is_empty()) {
-        // SAFETY: so many messages are there, and what they point to in `parts` and `packets`, which the kernel only reads.
+        // SAFETY: `rest` holds this many messages. They point to valid data in `parts` and `packets`, which the kernel only
+        // reads.
         let sent = unsafe { libc::sendmmsg(socket.as_raw_fd(), rest.as_mut_ptr(), rest.len() as _, 0) };
         checked(sent).unwrap_or_else(&mut *failed);
         at += sent.max(1) as usize;

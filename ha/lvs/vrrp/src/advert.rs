@@ -1,4 +1,4 @@
-//! Adverts as bytes: RFC 3768 5.3, RFC 9568 5.2.
+//! Encodes and decodes adverts: RFC 3768 5.3, RFC 9568 5.2.
 
 use std::net::IpAddr;
 
@@ -6,31 +6,31 @@ use lvs_model::vrrp::Instance;
 
 use crate::Packet;
 
-/// In the IP header.
+/// VRRP's IP protocol number.
 pub const PROTOCOL: u8 = 112;
-/// Shows that no router has forwarded it.
+/// The required TTL, which proves that no router has forwarded the advert.
 pub const TTL: u8 = 255;
 const HEADER_BYTES: usize = 8;
 const PASSWORD_BYTES: usize = 8;
 const ADVERTISEMENT: u8 = 1;
 
-/// What an advert says.
+/// The contents of an advert.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advert {
-    /// 0: its sender gives up.
+    /// The sender's priority. 0 means that the sender is stepping down.
     pub priority: u8,
-    /// Until the next.
+    /// The interval until the next advert.
     pub interval_ms: u32,
-    /// Of the virtual router.
+    /// The virtual router's addresses.
     pub addresses: Vec<IpAddr>,
 }
 
-/// Why one does not count.
+/// Why an advert is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// By which it is counted.
+    /// The key under which the rejection is counted.
     pub word: &'static str,
-    /// The end of a sentence.
+    /// The reason, as the end of a sentence.
     pub why: String,
 }
 
@@ -45,7 +45,7 @@ fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
-/// RFC 9568 5.2.8 has no pseudo header in IPv4. keepalived reads RFC 5798 as asking for one.
+/// RFC 9568 5.2.8 has no pseudo header for IPv4, but keepalived reads RFC 5798 as requiring one.
 fn has_pseudo_header(instance: &Instance) -> bool {
     instance.is_v6() || (instance.version == 3 && !instance.checksum_as_v2)
 }
@@ -65,7 +65,7 @@ fn checksum(packet: &Packet, with_pseudo_header: bool) -> u16 {
     !(sum as u16)
 }
 
-/// The advert of an instance.
+/// Builds the advert of an instance.
 pub fn write(instance: &Instance, priority: u8, source: IpAddr, destination: IpAddr) -> Packet {
     let version = instance.spoken_version();
     let mut bytes = vec![version << 4 | ADVERTISEMENT, instance.id, priority, instance.addresses.len() as u8];
@@ -84,7 +84,7 @@ pub fn write(instance: &Instance, priority: u8, source: IpAddr, destination: IpA
     packet
 }
 
-/// What a packet with the id of `instance` says to it (RFC 9568 7.1).
+/// Validates and decodes a packet that has the router ID of `instance` (RFC 9568 7.1).
 pub fn read(instance: &Instance, packet: &Packet) -> Result<Advert, Refusal> {
     check_way(instance, packet)?;
     let Some((&[first, _, priority, count, high, low, _, _], rest)) = packet.bytes.split_first_chunk() else {

@@ -7,34 +7,34 @@ use lvs_model::vrrp::Announcements;
 
 use crate::ms;
 
-/// Where the file asks for no refresh: a heal of which no sign arrives is mended by it.
+/// The refresh interval if the file configures none. It repairs the neighbours' caches after a partition that healed unnoticed.
 const REFRESH: Duration = Duration::from_secs(30);
-/// A new master's advert may come just after its announcement.
+/// The delay before answering a claim, because a new master's advert may arrive just after its announcement.
 const ANSWER_DELAY: Duration = Duration::from_millis(50);
-/// Two owners answer each other, more and more seldom.
+/// The initial pause between answers. Two owners of an address answer each other with increasing pauses.
 const ANSWER_PAUSE: Duration = Duration::from_secs(1);
 const ANSWER_PAUSE_MAX: Duration = Duration::from_secs(16);
 const REPEAT_MAX: u32 = 32;
 
-/// Rounds to come: when, and how many announcements.
+/// The scheduled bursts, each with its time and its number of announcements.
 #[derive(Debug, Default)]
 pub struct Announcing {
     first: Option<(Mono, u32)>,
     again: Option<(Mono, u32)>,
     refresh: Option<(Mono, u32)>,
-    /// The last answer to another owner, and the pause after it.
+    /// The time of the last answer to another owner, and the pause after it.
     answered: Option<(Mono, Duration)>,
 }
 
 impl Announcing {
-    /// The addresses are new here, or their link is.
+    /// Called when the addresses are new on this host, or their link has changed.
     pub fn begin(&mut self, how: &Announcements, now: Mono) {
         self.plan(now, how.repeat, how.delay_ms);
     }
 
-    /// Another master is heard, and this one stays.
+    /// Called when another master is heard and this router remains master.
     pub fn outlast(&mut self, how: &Announcements, now: Mono) {
-        // However many adverts come, they do not make a storm.
+        // Rate-limit the bursts, so that many adverts cannot cause a storm.
         let at = self.answered.map_or(now, |(last, _)| now.max(last + ANSWER_PAUSE / 4));
         if self.first.is_none_or(|(first, _)| first > at) {
             self.answered = Some((at, ANSWER_PAUSE / 4));
@@ -42,7 +42,7 @@ impl Announcing {
         }
     }
 
-    /// Somebody else has claimed an address.
+    /// Called when another host has claimed an address.
     pub fn answer(&mut self, now: Mono) {
         if self.first.is_some() {
             return;
@@ -60,7 +60,7 @@ impl Announcing {
         self.again = (delay_ms > 0).then_some((at + ms(delay_ms), repeat));
     }
 
-    /// How many are due.
+    /// Takes the number of announcements that are due.
     pub fn take(&mut self, how: &Announcements, now: Mono) -> u32 {
         let rounds = [&mut self.first, &mut self.again, &mut self.refresh];
         let due = rounds.into_iter().filter_map(|round| round.take_if(|(at, _)| *at <= now));

@@ -1,11 +1,12 @@
-//! VRRP 2 and 3 (RFC 3768, RFC 9568) as keepalived speaks them, without input and output.
+//! VRRP versions 2 and 3 (RFC 3768, RFC 9568) as keepalived implements them, without any I/O.
 //!
 //! ```text
 //!   setup, links, readings, adverts, claims ─▶ Machine::tick ─▶ masters(): whose addresses belong here
 //!                                                            └▶ actions(): adverts, announcements, scripts, the log
 //! ```
 //!
-//! Who drives a [`Machine`] tells it all that has arrived, ticks it, puts the addresses right, and only then carries out its actions.
+//! The driver of a [`Machine`] passes it all pending input, ticks it, reconciles the addresses, and only then performs its
+//! actions.
 
 pub mod advert;
 mod announcing;
@@ -24,37 +25,37 @@ use lvs_model::wanted::Script;
 pub use machine::Machine;
 pub use tracking::{Link, Reading};
 
-/// A packet of protocol 112.
+/// A packet of IP protocol 112.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Packet {
-    /// Where it came in, or goes out.
+    /// The interface that the packet arrived on, or is sent on.
     pub interface: String,
-    /// Of its IP header.
+    /// The source address.
     pub source: IpAddr,
-    /// Of its IP header.
+    /// The destination address.
     pub destination: IpAddr,
-    /// Or its hop limit.
+    /// The TTL or hop limit.
     pub ttl: u8,
-    /// What follows that header.
+    /// The payload after the IP header.
     pub bytes: Vec<u8>,
 }
 
-/// What is to be done for an instance or a group.
+/// An action to perform for an instance or a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// An advert.
+    /// Send an advert.
     Send(Packet),
-    /// All of its addresses, so many times.
+    /// Announce all of the instance's addresses this many times.
     Announce(u32),
-    /// After those that it has asked for earlier.
+    /// Run a script, after those requested earlier for the same instance or group.
     Run(Script),
-    /// For the log.
+    /// Log an informational message.
     Say(String),
-    /// The same, of something wrong.
+    /// Log a warning.
     Warn(String),
 }
 
-/// For how long addresses stay when nobody renews them: about until another router takes them.
+/// How long addresses stay configured without renewal: roughly until another router takes them over.
 pub fn lease(instance: &Instance) -> Duration {
     let seconds = (u64::from(instance.advert_ms) * u64::from(instance.down_adverts)).div_ceil(1000);
     Duration::from_secs(seconds.max(3))

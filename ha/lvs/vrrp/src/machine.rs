@@ -1,4 +1,4 @@
-//! All instances of a machine, and their states.
+//! The state machine for all instances of a host.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,36 +10,37 @@ use crate::router::{Outbox, Router, notify};
 use crate::tracking::Facts;
 use crate::{Action, Claim, Link, Packet, Reading, lease, ms, view};
 
-/// How long an instance whose addresses the kernel refused is at fault.
+/// How long an instance stays in FAULT after the kernel refused its addresses.
 const RETRY: Duration = Duration::from_secs(30);
 
-/// Instances that change their state together: a sync group, or one alone.
+/// Instances that change state together: a sync group, or a single instance.
 #[derive(Debug)]
 struct Team {
     group: Option<Group>,
-    /// What the group's scripts were told last.
+    /// The state last reported to the group's scripts.
     state: State,
     routers: Vec<Router>,
 }
 
-/// See the crate.
+/// The VRRP state machine for all instances of a host.
 #[derive(Debug, Default)]
 pub struct Machine {
     setup: Setup,
     facts: Facts,
     teams: Vec<Team>,
     may_take: bool,
-    /// Facts have changed since standings were made of them.
+    /// The facts have changed since the standings were computed from them.
     is_stale: bool,
     out: Outbox,
 }
 
-/// Whether other routers take both for the same.
+/// Whether other routers see both instances as the same virtual router.
 fn is_same_router(a: &Instance, b: &Instance) -> bool {
     (&a.interface, a.id, a.is_v6()) == (&b.interface, b.id, b.is_v6())
 }
 
-/// A weight could make one instance of a group want what another does not; an owner's priority is fixed.
+/// Returns the tracks that apply to an instance. Weights are dropped if they could make a group's instances disagree, and for an
+/// address owner, whose priority is fixed.
 fn tracks(instance: &Instance, group: Option<&Group>) -> Vec<Track> {
     let has_weights =
         instance.priority != OWNER && group.is_none_or(|g| g.tracks_weights || g.members.len() < 2);
@@ -54,8 +55,8 @@ fn tracks(instance: &Instance, group: Option<&Group>) -> Vec<Track> {
 }
 
 impl Machine {
-    /// Takes a setup that has passed [`Setup::check`]. An instance with the interface, id and family of an earlier one goes on in
-    /// that one's state.
+    /// Applies a setup that has passed [`Setup::check`]. An instance with the same interface, ID and address family as an earlier
+    /// instance continues in that instance's state.
     pub fn set(&mut self, setup: &Setup, now: Mono) {
         let (mut old, mut groups) = (Vec::new(), Vec::new());
         for team in std::mem::take(&mut self.teams) {
@@ -105,7 +106,7 @@ impl Machine {
         router
     }
 
-    /// All interfaces, by their names.
+    /// Sets the state of all interfaces, by name.
     pub fn set_links(&mut self, links: BTreeMap<String, Link>) {
         self.is_stale |= self.facts.links != links;
         self.facts.links = links;
@@ -116,14 +117,14 @@ impl Machine {
         self.may_take = may_take;
     }
 
-    /// Each run of a script; files and processes whenever they are looked at.
+    /// Reports a reading. Call this after each run of a script, and after each poll of a file or process.
     pub fn read(&mut self, what: &Tracked, reading: Reading, now: Mono) {
         if self.facts.read(&self.setup, what, reading, now) {
             self.assess(now);
         }
     }
 
-    /// A packet has arrived.
+    /// Processes a received packet.
     pub fn hear(&mut self, packet: &Packet, now: Mono) {
         let is_meant = |one: &Instance| {
             let is_family = one.is_v6() == packet.source.is_ipv6();
@@ -141,14 +142,15 @@ impl Machine {
         }
     }
 
-    /// Another machine has claimed an address.
+    /// Reports that another host has claimed an address.
     pub fn claimed(&mut self, interface: &str, claim: Claim, now: Mono) {
         for router in self.teams.iter_mut().flat_map(|team| &mut team.routers) {
             router.claimed(interface, claim, now, &mut self.out);
         }
     }
 
-    /// The addresses of a master could not be had: it is at fault for a while, and what it has not yet told is taken back.
+    /// Reports that a master's addresses could not be configured. The instance enters FAULT for a while, and its pending actions
+    /// are cancelled.
     pub fn break_down(&mut self, name: &str, why: String, now: Mono) {
         let is_it = |router: &Router| router.instance.name == name;
         let Some(team) = self.teams.iter_mut().find(|team| team.routers.iter().any(is_it)) else { return };
@@ -163,7 +165,7 @@ impl Machine {
         team.settle(self.may_take, now, &mut self.out);
     }
 
-    /// Something else went wrong for an instance. Of one `kind` it is said once, and shown while it comes again.
+    /// Reports another error for an instance. Each `kind` is logged once, and is shown in the status for as long as it recurs.
     pub fn complain(&mut self, name: &str, kind: &'static str, words: String, now: Mono) {
         let mut all = self.teams.iter_mut().flat_map(|team| &mut team.routers);
         if let Some(router) = all.find(|router| router.instance.name == name) {
@@ -189,7 +191,7 @@ impl Machine {
         }
     }
 
-    /// Does what follows from all that it was told, and what is due. Says when it wants the next.
+    /// Acts on all input so far and on due timers. Returns the time of the next tick.
     pub fn tick(&mut self, now: Mono) -> Mono {
         if self.is_stale {
             self.assess(now);
@@ -205,18 +207,18 @@ impl Machine {
         deadline
     }
 
-    /// The instances whose addresses belong on this machine.
+    /// The instances whose addresses belong on this host.
     pub fn masters(&self) -> impl Iterator<Item = &Instance> {
         let all = self.teams.iter().flat_map(|team| &team.routers);
         all.filter(|router| router.state == State::Master).map(|router| &router.instance)
     }
 
-    /// What is to be done, in order, each with the name of its instance or group.
+    /// Takes the pending actions, in order, each with the name of its instance or group.
     pub fn actions(&mut self) -> Vec<(String, Action)> {
         std::mem::take(&mut self.out)
     }
 
-    /// How its instances are.
+    /// The status of each instance.
     pub fn views(&self, now: Mono) -> Vec<View> {
         let of_team = |team: &Team| -> Vec<View> {
             let group = team.group.as_ref().map(|group| group.name.as_str());
@@ -244,14 +246,14 @@ impl Team {
             self.enter(State::Backup, Some(at), "outranked", &cause, now, out);
         } else {
             router.outlast(from, advert.priority, now, out);
-            // Also one that gives up has had the addresses.
+            // Announce even if the other master is stepping down, because it has held the addresses.
             for router in self.routers.iter_mut().filter(|router| router.state == State::Master) {
                 router.announcing.outlast(&router.instance.announcements, now);
             }
         }
     }
 
-    /// A master whose addresses have lapsed listens first, like one that starts.
+    /// If a master's address leases have expired, it listens first, like a starting router.
     fn notice_stall(&mut self, now: Mono, out: &mut Outbox) {
         let has_lapsed = |one: &Router| now > one.sent_at + ms(one.instance.advert_ms) + lease(&one.instance);
         if self.routers.iter().any(|one| one.state == State::Master && has_lapsed(one)) {
@@ -285,7 +287,7 @@ impl Team {
         }
     }
 
-    /// Brings those into a state that are not in it; `because_of` is the one of which `cause` speaks.
+    /// Moves all instances that are not in `state` into it. `because_of` is the instance that `cause` refers to.
     fn enter(
         &mut self,
         state: State,

@@ -1,4 +1,5 @@
-//! One instance: its timers, and what adverts do to them (RFC 9568 6.4). States change by [`crate::Machine`], a group at a time.
+//! One instance: its timers, and how adverts affect them (RFC 9568 6.4). [`crate::Machine`] changes the states, one group at a
+//! time.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,12 +13,12 @@ use crate::announcing::Announcing;
 use crate::tracking::{Probation, Standing};
 use crate::{Action, Claim, Packet, ms};
 
-/// A complaint that has not come again for so long is over.
+/// A problem that has not recurred for this long is cleared.
 const COMPLAINT: Duration = Duration::from_secs(60);
-/// For how long a router that has given way waits for the winner's announcement, and how often.
+/// How long, and how many times, a router that has yielded waits for the winner's announcement.
 const REMINDER: Duration = Duration::from_millis(250);
 const REMINDERS: u8 = 3;
-/// Announcements that are closer than this may have reached a neighbour in the other order.
+/// Announcements that are closer together than this may have reached a neighbour in the opposite order.
 const RACE: Duration = Duration::from_secs(1);
 
 /// Actions, each with the name of its instance or group.
@@ -30,7 +31,7 @@ pub struct Heard {
     pub at: Mono,
 }
 
-/// Why a backup lets a master be.
+/// Why a backup does not preempt the master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Patience {
     Outranked,
@@ -43,18 +44,18 @@ pub enum Patience {
 #[derive(Debug)]
 pub struct Router {
     pub instance: Instance,
-    /// Its own and its group's, as far as they count.
+    /// The instance's own and its group's tracks, as far as they apply.
     pub tracks: Vec<Track>,
     pub state: State,
     pub since: Mono,
-    /// Why it came into its state.
+    /// Why the instance entered its current state.
     pub cause: String,
     pub standing: Standing,
     pub probation: Probation,
-    /// What the machine around it could not do, and until when that is a fault.
+    /// An operation that failed on the host, and until when that counts as a fault.
     pub broken: Option<(String, Mono)>,
     pub starts_at: Mono,
-    /// When a backup wants the addresses.
+    /// When a backup considers the master down and tries to take the addresses.
     pub down_at: Mono,
     pub master: Option<Heard>,
     pub sent_at: Mono,
@@ -100,7 +101,7 @@ impl Router {
         self.standing.faults.first().or(self.broken.as_ref().map(|(why, _)| why))
     }
 
-    /// Said once, however often it comes.
+    /// Records a problem. It is logged once, however often it recurs.
     pub fn complain(&mut self, word: &'static str, words: String, now: Mono, out: &mut Outbox) {
         if self.complaints.get(word).is_none_or(|(_, last)| now > *last + COMPLAINT) {
             self.act(Action::Warn(words.clone()), out);
@@ -121,7 +122,7 @@ impl Router {
         self.master_interval * self.instance.down_adverts.into() + self.skew()
     }
 
-    /// Enters another state; `word` counts why a master has ceased to be.
+    /// Enters another state. If the instance stops being master, that is counted under the reason `word`.
     pub fn enter(&mut self, state: State, word: &str, cause: &str, now: Mono, out: &mut Outbox) {
         let before = std::mem::replace(&mut self.state, state);
         (self.since, self.cause) = (now, cause.to_owned());
@@ -155,7 +156,7 @@ impl Router {
     fn send(&mut self, priority: u8, out: &mut Outbox) {
         let Some(source) = self.standing.source else { return };
         let group = self.instance.peers.is_empty().then(|| self.instance.multicast_group());
-        // All routers may have the same list.
+        // Skip this router's own address, because all routers may share the same peer list.
         for to in self.instance.peers.iter().copied().filter(|peer| *peer != source).chain(group) {
             self.act(Action::Send(advert::write(&self.instance, priority, source, to)), out);
         }
@@ -167,7 +168,7 @@ impl Router {
         self.sent_at = now;
     }
 
-    /// Sends what is due.
+    /// Sends the adverts and announcements that are due.
     pub fn speak(&mut self, now: Mono, out: &mut Outbox) {
         if self.state == State::Master {
             if now >= self.sent_at + ms(self.instance.advert_ms) {
@@ -180,8 +181,8 @@ impl Router {
                 self.act(Action::Announce(repeat), out);
             }
         }
-        // After a heal the winner may never have heard this router, whose MAC address the neighbours still have. An advert of the
-        // lowest priority makes it announce, and can depose nobody.
+        // After a partition heals, the winner may never have heard this router, whose MAC address the neighbours still cache. An
+        // advert with the lowest priority makes the winner announce, and cannot depose any master.
         if let Some((_, left)) = self.reminders.take_if(|(at, _)| *at <= now)
             && self.instance.vmac.is_none()
             && self.master.is_some_and(|master| master.priority > 1)
@@ -201,7 +202,7 @@ impl Router {
         }
     }
 
-    /// What a packet says, unless it is refused.
+    /// Decodes a packet. Returns `None` if it is rejected.
     pub fn read(&mut self, packet: &Packet, now: Mono, out: &mut Outbox) -> Option<Advert> {
         let from = packet.source;
         let read = advert::read(&self.instance, packet).and_then(|advert| match self.standing.source {
@@ -216,7 +217,8 @@ impl Router {
                 let ours = &self.instance.addresses;
                 let are_same = ours.len() == advert.addresses.len()
                     && ours.iter().all(|address| advert.addresses.contains(&address.ip));
-                // Refusing it would make two masters of routers whose files are changed one after the other.
+                // Only warn, because rejecting the advert would create two masters when the routers' files are changed one after
+                // the other.
                 if self.instance.checks_addresses && !are_same && advert.priority > 0 {
                     let words =
                         format!("{from} has other addresses for virtual_router_id {}", self.instance.id);
@@ -236,7 +238,7 @@ impl Router {
         (priority, Some(from)) > (self.standing.priority, self.standing.source)
     }
 
-    /// None: it preempts a master of that priority.
+    /// Why this router does not preempt a master with `priority`, or `None` if it does.
     pub fn patience(&self, priority: u8, may_take: bool, now: Mono) -> Option<Patience> {
         let is_eager = self.instance.starts_as_master || self.instance.priority == OWNER;
         if priority >= self.standing.priority {
@@ -252,7 +254,7 @@ impl Router {
         }
     }
 
-    /// An advert for one that is not master, or is about to give way.
+    /// Handles an advert for a router that is not master, or is about to yield.
     pub fn listen(&mut self, from: IpAddr, advert: &Advert, may_take: bool, now: Mono) {
         if advert.priority == 0 {
             (self.master, self.down_at) = (None, now + self.skew());
@@ -273,7 +275,7 @@ impl Router {
         }
     }
 
-    /// An advert for a master that stays.
+    /// Handles an advert for a master that remains master.
     pub fn outlast(&mut self, from: IpAddr, priority: u8, now: Mono, out: &mut Outbox) {
         if priority == 0 || self.instance.answers_lower {
             self.advertise(now, out);
@@ -309,7 +311,7 @@ impl Router {
     }
 }
 
-/// Runs the scripts of a state, with keepalived's arguments.
+/// Queues the notify scripts for a state, with keepalived's arguments.
 pub fn notify(scripts: &Notify, kind: &str, name: &str, state: State, priority: u8, out: &mut Outbox) {
     let own = match state {
         State::Master => &scripts.master,

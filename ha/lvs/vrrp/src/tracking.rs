@@ -1,4 +1,4 @@
-//! What instances track, and what that makes of them.
+//! The objects that instances track, and their effect on priority and faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,31 +9,31 @@ use lvs_model::vrrp::{Instance, OWNER, Setup, Track, Tracked};
 
 use crate::ms;
 
-/// What a file's number comes to where it means a fault.
+/// A file's weighted number at or below this value means a fault.
 const FILE_FAULT: i64 = -254;
 const PAUSE_MAX: Duration = Duration::from_secs(120);
-/// Failures are forgotten after so long without one.
+/// Failures are forgotten after this long without a new failure.
 const MEMORY: Duration = Duration::from_secs(600);
 
 /// An interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Link {
-    /// It has a carrier.
+    /// Whether the interface has a carrier.
     pub is_up: bool,
-    /// Another number whenever that came or went.
+    /// A counter that changes whenever the carrier comes or goes.
     pub changes: u64,
-    /// In the kernel's order.
+    /// The addresses, in the kernel's order.
     pub addresses: Vec<IpAddr>,
 }
 
-/// What was found of something that is tracked.
+/// The result of polling a tracked object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reading {
-    /// A script has ended well, or why it has not.
+    /// A script succeeded, or failed for the given reason.
     Ran(Result<(), String>),
-    /// What a file holds.
+    /// The number in a file.
     Number(i64),
-    /// So many processes run.
+    /// The number of running processes.
     Count(u32),
 }
 
@@ -41,41 +41,41 @@ pub enum Reading {
 enum Verdict {
     Number(i64),
     Health {
-        /// Why it is down.
+        /// Why the object is down.
         failure: Option<String>,
-        /// Readings in a row that say otherwise, and when the first of them came.
+        /// The number of consecutive readings that contradict the verdict, and the time of the first.
         against: Option<(u32, Mono)>,
     },
 }
 
-/// What is known of the machine.
+/// The known state of the host.
 #[derive(Debug, Default)]
 pub struct Facts {
     pub links: BTreeMap<String, Link>,
-    /// Of all instances: none of them is a source of adverts while there is another.
+    /// The virtual addresses of all instances. They are not used as the source of adverts if another address is available.
     virtual_addresses: BTreeSet<IpAddr>,
     verdicts: BTreeMap<Tracked, Verdict>,
 }
 
-/// What the facts mean for an instance.
+/// The effect of the facts on an instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
     pub priority: u8,
     pub source: Option<IpAddr>,
-    /// Why it cannot be master.
+    /// Why the instance cannot be master.
     pub faults: Vec<String>,
-    /// Why its priority is not the file's, or not the best.
+    /// Why the priority differs from the configured priority, or is below its maximum.
     pub weights: Vec<String>,
-    /// What has no verdict yet.
+    /// The tracked objects that have no verdict yet.
     pub unknown: Vec<Tracked>,
-    /// Scripts and processes that count against it.
+    /// The scripts and processes that count against the instance.
     pub failing: Vec<Tracked>,
-    /// The sum of its links' changes.
+    /// The sum of the change counters of the instance's links.
     pub link_changes: u64,
 }
 
 impl Facts {
-    /// Verdicts of what stays are kept.
+    /// Applies a setup, and keeps the verdicts of the objects that remain.
     pub fn set(&mut self, setup: &Setup) {
         self.verdicts.retain(|what, _| match what {
             Tracked::Script(name) => setup.scripts.contains_key(name),
@@ -91,7 +91,7 @@ impl Facts {
         self.virtual_addresses = all.map(|address| address.ip).collect();
     }
 
-    /// Says whether the verdict has changed.
+    /// Records a reading, and returns whether the verdict has changed.
     pub fn read(&mut self, setup: &Setup, what: &Tracked, reading: Reading, now: Mono) -> bool {
         let (found, times, delay_ms) = match (what, reading) {
             (Tracked::File(name), Reading::Number(number)) if setup.files.contains_key(name) => {
@@ -171,7 +171,7 @@ impl Facts {
             .min_by_key(|ip| (is_link_local(ip) != wants_link_local, self.virtual_addresses.contains(ip)))
     }
 
-    /// What it adds to the priority.
+    /// Returns the amount that the track adds to the priority.
     fn weigh(&self, track: &Track, standing: &mut Standing) -> i64 {
         let Track { what, is_reversed, .. } = track;
         let (weight, sign) = (i64::from(track.weight), if *is_reversed { -1 } else { 1 });
@@ -215,12 +215,12 @@ impl Facts {
     }
 }
 
-/// Keeps an instance whose scripts or processes fail again and again from taking the addresses back each time.
+/// Keeps an instance whose scripts or processes fail repeatedly from taking the addresses back each time.
 #[derive(Debug, Default)]
 pub struct Probation {
     pub failures: u32,
     last: Mono,
-    /// It does not preempt before.
+    /// The instance does not preempt before this time.
     pub until: Mono,
 }
 

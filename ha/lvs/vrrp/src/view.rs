@@ -1,4 +1,4 @@
-//! How an instance is, and why, in words.
+//! Describes an instance's state, and the reasons for it.
 
 use base::Mono;
 use lvs_model::vrrp::{MasterView, OWNER, State, View};
@@ -11,7 +11,7 @@ fn master(router: &Router, now: Mono) -> Option<Heard> {
     router.master.filter(|heard| now < heard.at + router.down_interval())
 }
 
-/// Of a backup whose time has come.
+/// Explains why a backup whose timer has expired takes over.
 pub fn why_it_takes(router: &Router, now: Mono) -> String {
     match (master(router, now), router.master) {
         (Some(Heard { address, priority, .. }), _) => {

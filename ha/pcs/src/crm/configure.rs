@@ -1,4 +1,4 @@
-//! The commands of `crm configure` that change or read what is there.
+//! The `crm configure` commands that change or read existing objects.
 
 use ha_conf::draft::{Beside, Element, is_constraint, is_resource, named_by};
 use ha_conf::rm::{is_default, is_property};
@@ -61,7 +61,7 @@ pub fn modgroup(work: &mut Work, words: &[String]) -> Result {
     Ok(())
 }
 
-/// The constraints that name a resource, as `kind:id`.
+/// The constraints that refer to a resource, as `kind:id`.
 fn naming(work: &Work, resource: &str) -> Vec<String> {
     let all = work.conf.constraints().into_iter().filter(|(_, own)| named_by(own).any(|id| id == resource));
     all.map(|(id, own)| format!("{}:{id}", own.tag())).collect()
@@ -73,7 +73,7 @@ fn tell_retargeted(work: &mut Work, old: &str, new: &str) {
         .for_each(|constraint| work.report.say(format!("modified {constraint} from {old} to {new}")));
 }
 
-/// What runs is not taken from under the cluster.
+/// Refuses to change running resources from under the cluster.
 fn check_stopped(work: &Work, ids: &[String], what: &str) -> Result {
     let status = work.around.status().filter(|_| !work.force).unwrap_or_default();
     match ids.iter().find(|id| status.instances.iter().any(|instance| instance.resource == **id)) {
@@ -100,7 +100,7 @@ pub fn rename(work: &mut Work, words: &[String]) -> Result {
     Ok(work.conf.rename(id, new)?)
 }
 
-/// Takes a group or clone away. What was in it stays, and its first member gets the constraints that it can have.
+/// Removes a group or clone but keeps its members. The first member inherits the constraints that can apply to it.
 fn dissolve(work: &mut Work, id: &str) -> Result {
     if let Some(clone) = work.conf.parent(id) {
         return refuse(format!("{id} is in {}, which is deleted first", clone.id()));
@@ -148,7 +148,7 @@ pub fn delete(work: &mut Work, words: &[String]) -> Result {
     if words.is_empty() { Err(Error::Usage) } else { Ok(()) }
 }
 
-/// All that is in pacemaker's words, but for what nodes are in, and fence devices.
+/// Removes all Pacemaker-style configuration, except node modes and fence devices.
 fn wipe(work: &mut Work) {
     let settings = [work.settings(is_property), work.settings(is_default)].concat();
     let rm = work.conf.rm_mut();

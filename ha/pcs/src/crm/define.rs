@@ -1,4 +1,4 @@
-//! The statements of `crm configure` that say what there is.
+//! The `crm configure` statements that define objects.
 
 use ha_conf::draft::{Beside, Element, is_clone, named_by};
 use ha_conf::rm::Score;
@@ -11,7 +11,7 @@ use crate::words::{
 };
 use crate::work::{Expected, Work};
 
-/// In the order in which they are shown, which is one in which they can be read.
+/// The statement kinds in display order, which is also an order in which they can be loaded.
 pub const KINDS: [&str; 12] = [
     "node",
     "primitive",
@@ -35,7 +35,7 @@ pub fn new(work: &mut Work, kind: &str, words: &[String]) -> Result {
     set(work, kind, words)
 }
 
-/// What a thing of that id is.
+/// The kind of the object with this ID.
 pub fn kind_of(work: &Work, id: &str) -> Option<String> {
     let constraint = || work.conf.constraints().into_iter().find(|(own, _)| own == id).map(|(_, own)| own);
     match work.conf.resource(id).or_else(constraint) {
@@ -52,7 +52,7 @@ fn taken(work: &Work, kind: &str, id: &str) -> String {
     )
 }
 
-/// Makes what the statement says, in the place of what has its id.
+/// Creates the object that the statement describes, replacing any object with the same ID.
 pub fn set(work: &mut Work, kind: &str, words: &[String]) -> Result {
     match kind {
         "node" => return node(work, words),
@@ -80,7 +80,7 @@ pub fn set(work: &mut Work, kind: &str, words: &[String]) -> Result {
     }
 }
 
-/// Names and values, without the id that their set has in a CIB.
+/// Parses names and values, skipping the ID that their set has in a CIB.
 fn settings(words: &[String]) -> Result<Pairs> {
     let is_id = |word: &String| word.starts_with("$id=") || (word.ends_with(':') && !word.contains('='));
     match &words[usize::from(words.first().is_some_and(is_id))..] {
@@ -124,7 +124,7 @@ fn topology(work: &mut Work, words: &[String]) -> Result {
             wanted.iter().filter(|(own, _)| own == node).map(|(_, level)| level).collect();
         let mut old = work.conf.levels();
         old.retain(|(own, ..)| own == node);
-        // A method may say more than these words can.
+        // Leave unchanged levels alone, because a fence method may have settings that this syntax cannot express.
         if old.iter().map(|(.., devices)| devices).eq(new.iter().copied()) {
             continue;
         }
@@ -135,7 +135,7 @@ fn topology(work: &mut Work, words: &[String]) -> Result {
     Ok(())
 }
 
-/// An agent's whole name. One without a provider is heartbeat's, or ours where that one is not there.
+/// Expands an agent's name. Without a provider, it is `heartbeat`, or `plinth` if only that provider has the agent.
 pub fn agent_name(around: &dyn Surroundings, name: &str) -> String {
     let ([bare] | ["ocf", bare]) = name.split(':').collect::<Vec<_>>()[..] else { return name.into() };
     let [usual, ours] = ["heartbeat", "plinth"].map(|provider| format!("ocf:{provider}:{bare}"));
@@ -187,7 +187,7 @@ fn primitive(work: &mut Work, id: &str, words: &[String]) -> Result {
     check(work, id, &agent, &given)
 }
 
-/// What the agent says against the parameters.
+/// Validates the parameters against the agent's metadata.
 pub fn check(work: &mut Work, id: &str, agent: &str, given: &Pairs) -> Result {
     let found = match work.around.agent(agent) {
         Ok(told) => objections(&work.conf, id, &told, given),
@@ -213,7 +213,7 @@ pub fn check(work: &mut Work, id: &str, agent: &str, given: &Pairs) -> Result {
     Ok(())
 }
 
-/// The resources in a group or clone, and its attributes.
+/// Parses the members and attributes of a group or clone.
 fn contents<'a>(work: &Work, kind: &str, id: &str, words: &'a [String]) -> Result<(Vec<&'a str>, Pairs)> {
     let (first, more) = sections(words, &["meta", "params"]);
     let (members, own) = first.split_at(first.iter().take_while(|word| !word.contains('=')).count());
@@ -231,7 +231,7 @@ fn contents<'a>(work: &Work, kind: &str, id: &str, words: &'a [String]) -> Resul
     if members.is_empty() { Err(Error::Usage) } else { Ok((strs(members), pairs(&all)?)) }
 }
 
-/// `given` are all of its attributes from now on.
+/// Replaces all of the resource's meta attributes with `given`.
 fn replace_meta(work: &mut Work, id: &str, given: &Pairs) -> Result {
     let resource = work.conf.resource_mut(id)?;
     for (name, _) in meta(resource).iter().filter(|(name, _)| given.iter().all(|(own, _)| own != name)) {
@@ -282,7 +282,7 @@ fn put(work: &mut Work, mut new: Element, options: &[String]) -> Result {
     Ok(())
 }
 
-/// `inf:`
+/// Parses a score with its colon, such as `inf:`.
 fn points(word: &str) -> Result<Score> {
     match word.strip_suffix(':').ok_or(Error::Usage)? {
         "mandatory" | "Mandatory" => Ok(Score::ALWAYS),
@@ -291,7 +291,7 @@ fn points(word: &str) -> Result<Score> {
     }
 }
 
-/// The plain words, and those that are `name=value`.
+/// Separates plain words from `name=value` words.
 fn split(words: &[String]) -> Result<(Vec<String>, Vec<String>)> {
     if words.iter().any(|word| word.starts_with(['(', '[', '{', '/'])) {
         return refuse("there are no resource sets and no patterns: a constraint names each resource");
@@ -315,7 +315,7 @@ fn location(work: &mut Work, id: &str, words: &[String]) -> Result {
     put(work, new.with("score", &points(score)?.to_string()), &options)
 }
 
-/// Gives `constraint` the resource of `word` as the attribute `name`, and what follows its colon as `more`.
+/// Sets the attribute `name` of `constraint` to the resource in `word`, and the attribute `more` to the part after its colon.
 fn side(work: &Work, constraint: Element, word: &str, [name, more]: [&str; 2]) -> Element {
     match word.rsplit_once(':').filter(|_| !work.conf.has_tree(word)) {
         Some((id, how)) => constraint.with(name, id).with(more, how),
@@ -323,7 +323,7 @@ fn side(work: &Work, constraint: Element, word: &str, [name, more]: [&str; 2]) -
     }
 }
 
-/// Each two neighbours with the id of their constraint.
+/// Returns each pair of adjacent resources with the ID of its constraint.
 fn neighbours<'a>(work: &mut Work, id: &str, all: &'a [String]) -> Result<Vec<(String, &'a [String])>> {
     if all.len() > 2 {
         work.report.warn(format!(
@@ -344,7 +344,7 @@ fn colocation(work: &mut Work, id: &str, words: &[String]) -> Result {
     let (plain, options) = split(words)?;
     let [score, all @ ..] = &plain[..] else { return Err(Error::Usage) };
     for (id, two) in neighbours(work, id, all)? {
-        // Of two, the first follows the second; in a set, each follows the one before it.
+        // With two resources, the first follows the second. In a set, each resource follows the previous one.
         let (own, with) = if all.len() == 2 { (&two[0], &two[1]) } else { (&two[1], &two[0]) };
         let new = side(work, Element::new("colocation").with("id", &id), own, ["rsc", "rsc-role"]);
         let new = side(work, new, with, ["with-rsc", "with-rsc-role"]);
@@ -367,7 +367,7 @@ fn order(work: &mut Work, id: &str, words: &[String]) -> Result {
     for (id, two) in neighbours(work, id, all)? {
         let new = side(work, Element::new("order").with("id", &id), &two[0], ["first", "first-action"]);
         let mut new = side(work, new, &two[1], ["then", "then-action"]);
-        // In pacemaker, the second action is the first one where it is not given.
+        // In Pacemaker, the second action defaults to the first.
         if new.get("then-action").is_none() && new.get("first-action") == Some("promote") {
             let is_promotable = work.conf.clone_of(new.text("then")).is_some_and(crate::moves::is_promotable);
             new.set("then-action", if is_promotable { "promote" } else { "start" });

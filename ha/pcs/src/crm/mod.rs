@@ -1,4 +1,4 @@
-//! `crm`, with the words and texts of crmsh 4.
+//! `crm`, with the syntax and messages of crmsh 4.
 
 mod configure;
 mod define;
@@ -20,7 +20,7 @@ use crate::work::Work;
 
 const VOICE: Voice = Voice { error: "ERROR: ", warning: "WARNING: ", plain: "INFO: " };
 const LEVELS: [&str; 5] = ["configure", "resource", "node", "ra", "cluster"];
-/// Of the commands that are read, and are not committed yet.
+/// Maximum number of commands that have been read but not yet committed.
 const PENDING_MAX: usize = 32_768;
 
 const LONG_OPTIONS: &[Long] = &[
@@ -59,9 +59,9 @@ Options:
   -h, --help       print this
 ";
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    // Scores such as `-inf:` and `-100:` are no options.
+    // Scores such as `-inf:` and `-100:` are not options.
     let is_option = |arg: &&String| {
         arg.starts_with('-') && !arg.ends_with(':') && *arg != "-" && arg.parse::<i64>().is_err()
     };
@@ -101,7 +101,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     shell.session.end(&done, USAGE)
 }
 
-/// Runs a command as far as it needs no machine.
+/// Runs a command as far as it can run without access to the host.
 pub fn rehearse(work: &mut Work, words: &[String]) -> Result {
     let (level, words) = level_of(words).ok_or(Error::Usage)?;
     match find(level, words)? {
@@ -116,7 +116,7 @@ fn level_of(words: &[String]) -> Option<(&'static str, &[String])> {
     meant.next().filter(|_| meant.next().is_none()).map(|level| (level, rest))
 }
 
-/// A command by its name, or by the beginning of only one.
+/// Finds a command by its name or by an unambiguous prefix.
 fn find<'a>(level: &str, words: &'a [String]) -> Result<(&'static Command, &'a [String])> {
     let (name, rest) = words.split_first().ok_or(Error::Usage)?;
     let of_level = || COMMANDS.iter().filter(|command| command.level == level);
@@ -134,7 +134,7 @@ fn help(level: &str) -> String {
     if level.is_empty() { USAGE.into() } else { format!("Usage:\n{own}") }
 }
 
-/// A command that works on the configuration, with its words and its line.
+/// A configuration command, with its arguments and its line number.
 type Step = (&'static Command, Vec<String>, usize);
 
 fn apply(work: &mut Work, steps: &[Step]) -> Result {
@@ -149,9 +149,9 @@ fn apply(work: &mut Work, steps: &[Step]) -> Result {
 struct Shell<'s, 't> {
     session: Session<'s, 't>,
     level: &'static str,
-    /// Of the line of a script that is read.
+    /// The number of the script line that is being read.
     number: usize,
-    /// Changes of `configure` that wait for `commit`.
+    /// The `configure` changes that are waiting for `commit`.
     pending: Vec<Step>,
 }
 
@@ -169,7 +169,7 @@ impl Shell<'_, '_> {
         self.commit()
     }
 
-    /// Whether more may follow. So many lines have come `before` the text.
+    /// Runs the lines of `text`, which follow `before` earlier lines. Returns whether to continue reading.
     fn lines(&mut self, text: &str, before: usize, typed: bool) -> Result<bool> {
         let begin = if before == 0 || typed { 0 } else { before + 1 };
         for (number, words) in script(text).map_err(|error| error.at(begin))? {
@@ -214,7 +214,8 @@ impl Shell<'_, '_> {
         }
     }
 
-    /// Whether more may follow. `typed`: a person is to hear of a mistake at once.
+    /// Runs one line, and returns whether to continue reading. `typed` means that the input is interactive, so mistakes are
+    /// reported immediately.
     fn line(&mut self, words: &[String], typed: bool) -> Result<bool> {
         let is_own = !self.level.is_empty() && find(self.level, words).is_ok();
         let (level, words) = level_of(words).filter(|_| !is_own).unwrap_or((self.level, words));

@@ -1,4 +1,4 @@
-//! The levels `resource`, `node` and `ra` of `crm`.
+//! The `resource`, `node` and `ra` levels of `crm`.
 
 use ha_ctl::mon::{self, Show};
 
@@ -38,7 +38,8 @@ fn missing(id: &str) -> String {
     format!("Resource not found: {id}")
 }
 
-/// Sets a meta attribute, and takes it from all that is in the resource. Of what is cloned by itself, the clone is meant.
+/// Sets a meta attribute on each resource, and removes it from everything inside the resource. For a resource directly inside a
+/// clone, the attribute is set on the clone.
 pub fn switch(work: &mut Work, words: &[String], name: &str, value: &str) -> Result {
     for id in words {
         work.resource(id, missing(id))?;

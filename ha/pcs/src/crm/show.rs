@@ -1,4 +1,4 @@
-//! The configuration in the statements that make it.
+//! Prints the configuration as the statements that would recreate it.
 
 use ha_conf::draft::{Element, within};
 use ha_conf::rm::{Score, is_default, is_property};
@@ -9,14 +9,14 @@ use crate::error::{Error, Result, refuse};
 use crate::words::{Pairs, attributes, meta, parameters, quote};
 use crate::work::Work;
 
-/// Its kind, its id, and its lines.
+/// A statement's kind, ID and lines.
 type Statement = (&'static str, String, Vec<String>);
 
 fn spelled(pairs: &Pairs) -> String {
     pairs.iter().map(|(name, value)| format!(" {name}={}", quote(value))).collect()
 }
 
-/// A line of its own, where there is anything for it.
+/// Formats a line for `keyword`, unless `pairs` is empty.
 fn part(keyword: &str, pairs: &Pairs) -> Option<String> {
     (!pairs.is_empty()).then(|| format!("{keyword}{}", spelled(pairs)))
 }

@@ -9,15 +9,15 @@ use crate::work::Work;
 pub enum Run {
     /// Changes the configuration.
     Change(fn(&mut Work, &[String]) -> Result),
-    /// Reads it.
+    /// Reads the configuration.
     Show(fn(&mut Work, &[String]) -> Result),
-    /// Asks the cluster or the machine.
+    /// Sends requests to the cluster or the host.
     Ask(fn(&mut Session, &[String]) -> Result),
 }
 
 pub struct Command {
     pub level: &'static str,
-    /// With `|` between them.
+    /// The command's names, separated by `|`.
     pub names: &'static str,
     takes: &'static str,
     pub about: &'static str,
@@ -29,7 +29,7 @@ impl Command {
         ["crm", self.level, self.names, self.takes].join(" ").replace("  ", " ").trim_end().into()
     }
 
-    /// Words that do not fit are answered with those that would.
+    /// Turns a usage error into a message that shows the command's syntax.
     pub fn explained(&self, done: Result) -> Result {
         done.map_err(
             |error| if error == Error::Usage { format!("syntax: {}", self.usage()).into() } else { error },

@@ -1,6 +1,6 @@
-//! Commands of pcs that are not here, each with what does its work.
+//! The pcs commands that are not implemented, each with its replacement.
 
-/// Their words, with `|` between those that the same is said of.
+/// Each command's words and advice. `|` separates words that share the same advice.
 const ALL: &[(&str, &str)] = &[
     (
         "cluster setup|destroy|node|sync|reload|corosync",
@@ -34,7 +34,7 @@ const ALL: &[(&str, &str)] = &[
 const NO_PCSD: &str = "there is no pcsd; nodes know each other by /etc/cluster/key";
 const QUORUM: &str = "`cman_tool status` and `plinth cluster status` show members and votes";
 
-/// What is to be said, where `words` begin with one of them.
+/// Returns the error message if `words` starts with an unimplemented command.
 pub fn why(words: &[String]) -> Option<String> {
     ALL.iter().find_map(|(own, advice)| {
         let given = words.get(..own.split(' ').count())?;

@@ -1,4 +1,4 @@
-//! The agents of this machine.
+//! Lists and describes the agents on this host.
 
 use std::collections::BTreeSet;
 
@@ -55,7 +55,7 @@ fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Of `all`, those that the words of the line ask for, each with what `short` says of it.
+/// Lists the agents in `all` that match the command line's filter, each with its description from `short`.
 fn listed(
     report: &mut Report,
     line: &Line,
@@ -89,7 +89,7 @@ pub fn describe(session: &mut Session, line: &Line, words: &[String]) -> Result 
     tell_of(session, &name, line.has("--full"))
 }
 
-/// What an agent says of itself; `full`: of parameters that it wants no more, too.
+/// Prints an agent's metadata. With `full`, includes its deprecated parameters.
 pub fn tell_of(session: &mut Session, name: &str, full: bool) -> Result {
     let report = &mut session.report;
     let told = ha_agents::describe(&session.t.root, name).map_err(|why| not_installed(name, &why))?;
@@ -115,7 +115,7 @@ pub fn tell_of(session: &mut Session, name: &str, full: bool) -> Result {
 }
 
 pub fn all_fence_agents() -> Vec<String> {
-    // Programs of that name which are commands, and fence when they are run.
+    // These `fence_` programs are commands rather than agents, and running them would fence a node.
     let commands = ["fence_ack_manual", "fence_legacy", "fence_node", "fence_tool"];
     let files = AGENT_FOLDERS.iter().flat_map(std::fs::read_dir).flatten().flatten();
     let names = files.filter_map(|file| file.file_name().into_string().ok());

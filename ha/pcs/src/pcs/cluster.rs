@@ -1,4 +1,4 @@
-//! This node's part in the cluster, and copies of the configuration.
+//! This node's cluster membership, and copies of the configuration.
 
 use std::path::Path;
 
@@ -19,7 +19,7 @@ pub fn stop(session: &mut Session, line: &Line, words: &[String]) -> Result {
     session.leave(words, line.has("--all"))
 }
 
-/// Each scope of pacemaker's that has all of the configuration is the whole file.
+/// Strips the scope argument. A Pacemaker scope that covers the whole configuration means the whole file.
 fn without_scope(words: &[String]) -> Result<Vec<&str>> {
     let mut words = strs(words);
     words.retain(|word| *word != "scope=configuration");

@@ -1,4 +1,4 @@
-//! Resources and fence devices as `pcs resource config` shows them, and as its JSON has them.
+//! Formats resources and fence devices as `pcs resource config` does, as text and as JSON.
 
 use base::text::shown;
 use ha_conf::draft::{Element, is_clone, is_resource, within};
@@ -10,13 +10,13 @@ use crate::error::{Result, refuse};
 use crate::words::{Pairs, assign_parameters, attributes, meta, parameters, role};
 use crate::work::{Report, Work};
 
-/// `standard`, `provider` and `type`.
+/// Splits a primitive's agent into `standard`, `provider` and `type`.
 fn agent(primitive: &Element) -> (&str, Option<&str>, &str) {
     let (standard, rest) = primitive.text("agent").split_once(':').unwrap_or_default();
     rest.split_once(':').map_or((standard, None, rest), |(provider, name)| (standard, Some(provider), name))
 }
 
-/// Of an op, in the order in which they are shown.
+/// The options of an op, in display order.
 pub fn options(op: &Element) -> Pairs {
     let order = [
         "description",
@@ -77,7 +77,7 @@ fn show(report: &mut Report, indent: &str, resource: &Element) {
     resource.children().filter(|child| is_resource(child)).for_each(|child| show(report, &inner, child));
 }
 
-/// What a `master` is without saying so.
+/// The `promotable=true` that a `master` implies.
 fn implied(resource: &Element) -> Option<(String, String)> {
     (resource.tag() == "master" && resource.get("promotable").is_none())
         .then(|| ("promotable".into(), "true".into()))
@@ -87,7 +87,7 @@ pub fn set(id: &str, kind: &str, pairs: &Pairs) -> Value {
     sets(&format!("{id}-{kind}_attributes"), pairs)
 }
 
-/// As pcs lists names and values.
+/// Formats names and values as pcs does in JSON.
 pub fn sets(id: &str, pairs: &Pairs) -> Value {
     let pair = |(name, value): &(String, String)| json!({ "id": format!("{id}-{name}"), "name": name, "value": value });
     let all: Vec<Value> = pairs.iter().map(pair).collect();
@@ -129,12 +129,12 @@ fn object(resource: &Element) -> Value {
     object
 }
 
-/// Primitives, then groups, then clones.
+/// The sort order: primitives, then groups, then clones.
 fn rank(resource: &Element) -> usize {
     usize::from(resource.tag() == "group") + 2 * usize::from(is_clone(resource))
 }
 
-/// Of `all`, those that are `named`; where none is, the `outermost`.
+/// Reports the resources in `all` that are `named`, or the `outermost` resources if none is named.
 fn report(report: &mut Report, all: &[&Element], mut outermost: Vec<Element>, named: &[String]) -> Result {
     if !named.is_empty() {
         let missing = named.iter().filter(|id| all.iter().all(|own| own.id() != *id));
@@ -210,7 +210,7 @@ pub fn all(work: &mut Work, _: &Line, words: &[String]) -> Result {
         let indent = if heading == "\n" { "" } else { "  " };
         work.report.out = work.report.out.lines().fold(before, |all, line| all + indent + line + "\n");
     }
-    // Both kinds of defaults have them.
+    // Drop the attribute keys that both kinds of defaults write.
     work.report.json.retain(|name, _| !name.ends_with("_attributes") || name == "node_attributes");
     Ok(())
 }

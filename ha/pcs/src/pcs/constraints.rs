@@ -1,4 +1,4 @@
-//! Constraints come and go.
+//! Adds and removes constraints.
 
 use ha_conf::draft::{Element, constraint_id, named_by};
 use ha_conf::rm::Score;
@@ -10,7 +10,7 @@ use crate::words::{Pairs, assign, check_id, pairs, role, score, sections, strs, 
 use crate::work::Work;
 
 const ACTIONS: [&str; 4] = ["start", "stop", "promote", "demote"];
-/// What the words before the options say.
+/// The attributes that come from positional arguments rather than from options.
 const FIXED: [&str; 5] = ["rsc", "with-rsc", "node", "first", "then"];
 
 fn check_resource(work: &Work, id: &str) -> Result {
@@ -26,7 +26,7 @@ fn check_resource(work: &Work, id: &str) -> Result {
     }
 }
 
-/// What makes two constraints the same one, however strong they are.
+/// The attributes that make two constraints duplicates, regardless of their strength.
 fn essence(constraint: &Element) -> Vec<&str> {
     let roles =
         ["role", "rsc-role", "with-rsc-role"].map(|name| role(constraint.text(name)).unwrap_or("Started"));
@@ -34,7 +34,7 @@ fn essence(constraint: &Element) -> Vec<&str> {
     FIXED.iter().map(|name| constraint.text(name)).chain(roles).chain(actions).collect()
 }
 
-/// Gives `constraint` its options and an id, and puts it in.
+/// Gives `constraint` its options and an ID, and adds it to the configuration.
 fn add(work: &mut Work, constraint: &Element, mut options: Pairs) -> Result {
     let wanted = take(&mut options, "id");
     let mut new = Element::new(constraint.tag()).with("id", "");
@@ -48,7 +48,7 @@ fn add(work: &mut Work, constraint: &Element, mut options: Pairs) -> Result {
     named_by(&new).try_for_each(|id| check_resource(work, id))?;
     let is_twin = |old: &Element| old.tag() == new.tag() && essence(old) == essence(&new);
     if new.tag() == "location" {
-        // A later word on the same resource and node holds; moves and bans are cleared in their own way.
+        // A later location for the same resource and node replaces the earlier one. Moves and bans are cleared separately.
         work.conf.remove_constraints(|id, old| {
             (is_twin(old) && !id.starts_with("cli-"))
                 || (old.tag() == "location" && wanted.as_deref() == Some(id))
@@ -118,7 +118,7 @@ pub fn add_location(work: &mut Work, _: &Line, words: &[String]) -> Result {
     locate(work, id, node, score(points.trim_start_matches("score="))?, options)
 }
 
-/// The plain words, and those that are `name=value`.
+/// Separates plain words from `name=value` words.
 fn split(words: &[String]) -> Result<(Vec<&str>, Pairs)> {
     let options: Vec<String> = words.iter().filter(|word| word.contains('=')).cloned().collect();
     Ok((strs(words).into_iter().filter(|word| !word.contains('=')).collect(), pairs(&options)?))
@@ -148,7 +148,7 @@ pub fn colocation(work: &mut Work, _: &Line, words: &[String]) -> Result {
     let points = if plain.len() > 2 { plain.pop_if(|last| Score::parse(last).is_some()) } else { None };
     let (own, other) = match plain.iter().position(|word| *word == "with") {
         Some(at) => (&plain[..at], &plain[at + 1..]),
-        // pcs 0.9 does without the word.
+        // pcs 0.9 omits the word `with`.
         None => plain.split_at(plain.len().min(1)),
     };
     let [own, other] = [own, other].map(|side| match side {
@@ -203,7 +203,7 @@ pub fn order(work: &mut Work, line: &Line, words: &[String]) -> Result {
     sequence(work, [first?, then?], options)
 }
 
-/// A set is its neighbours, two at a time. Gives them, and the options of each pair.
+/// Expands a resource set into pairs of adjacent resources, each with its options.
 fn neighbours<'a>(work: &mut Work, words: &'a [String]) -> Result<Vec<([&'a str; 2], Pairs)>> {
     let (first, more) = sections(words, &["set", "setoptions"]);
     let ((ids, mut of_set), mut options) = (split(first)?, Pairs::new());

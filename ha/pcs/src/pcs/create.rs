@@ -11,13 +11,13 @@ use crate::surroundings::Surroundings;
 use crate::words::{Pairs, assign_meta, assign_parameters, check_id, pairs, sections, value_of};
 use crate::work::{Expected, Report, Work};
 
-/// What follows the id and the agent.
+/// The arguments that follow the ID and the agent.
 #[derive(Default)]
 struct Parts<'a> {
     parameters: Pairs,
     meta: Pairs,
     ops: Vec<Element>,
-    /// Whether it is promotable, and the words for it.
+    /// Whether the clone is promotable, and the clone's arguments.
     clone: Option<(bool, Vec<String>)>,
     keywords: Vec<&'a str>,
 }
@@ -43,7 +43,7 @@ fn parts(words: &[String]) -> Result<Parts<'_>> {
     Ok(parts)
 }
 
-/// An agent's whole name.
+/// Expands an agent's name to its full form.
 pub fn agent_name(around: &dyn Surroundings, name: &str, report: &mut Report) -> Result<String> {
     match name.split(':').collect::<Vec<_>>()[..] {
         ["ocf", _, _] | ["lsb" | "service" | "systemd", _] => return Ok(name.into()),
@@ -60,7 +60,7 @@ pub fn agent_name(around: &dyn Surroundings, name: &str, report: &mut Report) ->
         !agent.starts_with("service:")
             && agent.rsplit(':').next().is_some_and(|own| own.eq_ignore_ascii_case(name))
     });
-    // An agent of ours does not make a name ambiguous that was not.
+    // A Plinth agent must not make a name ambiguous that is otherwise unique.
     if found.len() > 1 {
         found.retain(|agent| !agent.starts_with("ocf:plinth:"));
     }
@@ -81,7 +81,7 @@ pub fn not_installed(agent: &str, why: &str) -> String {
     format!("Agent '{agent}' is not installed or does not provide valid metadata: {why}")
 }
 
-/// What the agent says of itself; none where that is not known, and was overridden.
+/// Returns the agent's metadata, or `None` if it is unavailable and the command is forced.
 fn ask(work: &mut Work, agent: &str) -> Result<Option<Metadata>> {
     let mut errors = Vec::new();
     let told = work.around.agent(agent).map_err(|why| work.doubt(not_installed(agent, &why), &mut errors));
@@ -150,7 +150,7 @@ pub fn create(work: &mut Work, line: &Line, words: &[String]) -> Result {
     let disabled = line.has("--disabled").then(|| ("target-role".to_owned(), "Stopped".to_owned()));
     match &mut clone {
         Some((_, own)) => {
-            // Scripts have them before `--clone`, and mean the clone.
+            // Scripts put these attributes before `--clone`, but intend them for the clone.
             let meant = meta.extract_if(.., |(name, _)| is_clone_attribute(name)).chain(disabled);
             own.extend(meant.map(|(name, value)| format!("{name}={value}")));
         }

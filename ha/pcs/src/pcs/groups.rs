@@ -95,7 +95,7 @@ pub fn remove(work: &mut Work, _: &Line, words: &[String]) -> Result {
     Ok(())
 }
 
-/// `words`: the clone's id if it is given, and its attributes.
+/// Wraps a resource in a clone. `words` holds the clone's optional ID and its attributes.
 pub fn wrap(work: &mut Work, id: &str, promotable: bool, words: &[String]) -> Result {
     let own = work.resource(id, format!("unable to find group or resource: {id}"))?;
     if work.conf.clone_of(id).is_some() {
@@ -156,7 +156,7 @@ pub fn unclone(work: &mut Work, _: &Line, words: &[String]) -> Result {
     work.resource(id, format!("could not find resource: {id}"))?;
     let clone = work.conf.clone_of(id).ok_or_else(|| format!("'{id}' is not a clone resource"))?;
     let inner = clone.children().next().map_or("", Element::id).to_owned();
-    // One of several members leaves its group, and the others stay cloned.
+    // If the resource is one of several members, it leaves its group, and the others stay cloned.
     let is_one_of_many =
         work.conf.parent(id).is_some_and(|group| !is_clone(group) && group.children().count() > 1);
     let freed = if is_one_of_many { id } else { &inner };

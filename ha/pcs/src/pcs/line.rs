@@ -1,4 +1,4 @@
-//! Options of `pcs`. They may stand anywhere, and a negative score is none.
+//! Parses the options of `pcs`. Options may appear anywhere, and a negative score is not an option.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const WITH_VALUE: [&str; 6] = ["-f", "--group", "--before", "--after", "--node",
 #[derive(Clone, Debug, Default)]
 pub struct Line {
     pub words: Vec<String>,
-    /// By their present names.
+    /// The options, by their current names.
     pub options: Vec<(String, Option<String>)>,
 }
 
@@ -31,7 +31,7 @@ impl Line {
                     line.words.push(arg.clone());
                     continue;
                 }
-                // Of pcs 0.9: the clone's attributes follow.
+                // pcs 0.9 syntax: the clone's attributes follow.
                 _ if creates && ["--clone", "--master"].contains(&arg.as_str()) => {
                     line.words.push(if arg == "--clone" { "clone" } else { "promotable" }.into());
                     continue;

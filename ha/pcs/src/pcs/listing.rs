@@ -40,7 +40,7 @@ pub fn line(constraint: &Element, id: Option<&str>) -> String {
     line
 }
 
-/// With the keys of `--output-format=json`.
+/// Formats a constraint with the keys of `--output-format=json`.
 fn as_pcs_has_it(id: &str, own: &Element) -> Value {
     let (get, role) = (|name| own.get(name), |name| role(own.text(name)));
     match own.tag() {
@@ -67,7 +67,7 @@ fn as_pcs_has_it(id: &str, own: &Element) -> Value {
     }
 }
 
-/// Those of one kind that are to be shown, each with its line. They are told as JSON.
+/// Returns the constraints of one kind that should be shown, each with its text line, and adds them to the JSON output.
 fn of_kind(work: &mut Work, options: &Line, tag: &str, only: &[&str]) -> Vec<(String, Element)> {
     let counts = |constraint: &Element| {
         options.has("--all") || expiry(constraint).is_none_or(|end| end > work.around.now())

@@ -1,4 +1,4 @@
-//! `pcs`, with the words and texts of its version 0.11, and those of older ones that scripts still have.
+//! `pcs`, with the syntax and messages of version 0.11, plus the older syntax that scripts still use.
 
 mod absent;
 pub(crate) mod catalog;
@@ -50,7 +50,7 @@ Options:
   -h, --help   print this
 ";
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let read = Line::read(args.get(1..).unwrap_or_default()).and_then(|line| Ok((line.mode()?, line)));
     let (mode, mut line) = match read {
@@ -82,7 +82,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     session.end(&done, &usage)
 }
 
-/// Runs a command as far as it needs no machine.
+/// Runs a command as far as it can run without access to the host.
 pub fn rehearse(work: &mut Work, args: &[String]) -> Result {
     let line = Line::read(args)?;
     line.mode()?;
@@ -94,13 +94,13 @@ pub fn rehearse(work: &mut Work, args: &[String]) -> Result {
     }
 }
 
-/// How many of `words` a command begins with.
+/// The number of leading `words` that match the command.
 fn shared(command: &Command, words: &[String]) -> usize {
     let fits = |(own, word): &(&str, &String)| own.split('|').any(|own| own == *word);
     command.words.split(' ').zip(words).take_while(fits).count()
 }
 
-/// The command with the most words of the line, and what is left of these.
+/// Finds the command that matches the most words of the line, and returns it with the remaining words.
 fn find(line: &Line) -> Result<(&'static Command, &[String])> {
     if let Some(why) = absent::why(&line.words) {
         return refuse(why);
@@ -125,7 +125,7 @@ fn find(line: &Line) -> Result<(&'static Command, &[String])> {
     Ok((command, &line.words[length(command)..]))
 }
 
-/// Of the commands that have the most in common with `words`.
+/// The usage text of the commands that share the longest prefix with `words`.
 fn usage(words: &[String]) -> String {
     let most = COMMANDS.iter().map(|command| shared(command, words)).max().unwrap_or_default();
     if most == 0 {
@@ -143,12 +143,12 @@ fn usage(words: &[String]) -> String {
     if all.is_empty() { usage(&words[..most - 1]) } else { format!("Usage:\n{all}") }
 }
 
-/// For a command that takes no more words.
+/// Requires that no arguments remain.
 fn none(words: &[String]) -> Result {
     if words.is_empty() { Ok(()) } else { Err(Error::Usage) }
 }
 
-/// For one that takes at least one.
+/// Requires at least one argument.
 fn some(words: &[String]) -> Result<&[String]> {
     if words.is_empty() { Err(Error::Usage) } else { Ok(words) }
 }

@@ -12,7 +12,7 @@ pub fn interval(op: &Element) -> &str {
     op.get("interval").unwrap_or("0s")
 }
 
-/// Its own id, or the one that pcs would have given it.
+/// The op's own ID, or the ID that pcs would have generated.
 pub fn id(primitive: &Element, op: &Element) -> String {
     op.get("id").map_or_else(
         || format!("{}-{}-interval-{}", primitive.id(), op.text("name"), interval(op)),
@@ -30,7 +30,7 @@ fn new(name: &str, words: &[String]) -> Result<Element> {
     Ok(op)
 }
 
-/// `monitor interval=10s start timeout=20s`
+/// Parses ops such as `monitor interval=10s start timeout=20s`.
 pub fn read(words: &[String]) -> Result<Vec<Element>> {
     let mut all = Vec::new();
     for own in words.chunk_by(|_, next| next.contains('=')) {
@@ -49,7 +49,7 @@ fn is_twin(one: &Element, other: &Element) -> bool {
     one.get("name") == other.get("name") && duration_ms(interval(one)) == duration_ms(interval(other))
 }
 
-/// They have the same name, and are for the same instances.
+/// Whether two ops have the same name and apply to the same instances.
 fn is_alike(one: &Element, other: &Element) -> bool {
     let is_promoted = |op: &Element| role(op.text("role")) == Some("Promoted");
     one.get("name") == other.get("name") && is_promoted(one) == is_promoted(other)
@@ -69,7 +69,7 @@ pub fn check_apart(ops: &[Element]) -> Result {
     }
 }
 
-/// `new` takes the place of the first one that is alike.
+/// Replaces the first op that has the same name and applies to the same instances with `new`.
 pub fn replace(primitive: &mut Element, new: Element) {
     let fits = |op: &Element| op.tag() == "op" && is_alike(op, &new);
     let old = primitive.child_or(fits, new.clone());

@@ -1,4 +1,4 @@
-//! Resources are switched, moved and deleted.
+//! Enables, disables, moves and deletes resources.
 
 use ha_conf::draft::within;
 
@@ -18,7 +18,7 @@ pub fn meta(work: &mut Work, _: &Line, words: &[String]) -> Result {
     assign_meta(work.conf.resource_mut(id)?, &given)
 }
 
-/// The resources that are named, if all are there.
+/// Returns the named resources, if all of them exist.
 fn named<'a>(work: &Work, words: &'a [String]) -> Result<&'a [String]> {
     for id in super::some(words)? {
         work.resource(id, format!("bundle/clone/group/resource/tag '{id}' does not exist"))?;
@@ -86,7 +86,7 @@ fn deletable(work: &Work, words: &[String]) -> Result {
         .try_for_each(|id| work.resource(id, format!("Resource '{id}' does not exist.")).map(drop))
 }
 
-/// What runs is stopped while the cluster still knows how, and in which order.
+/// Stops running resources before they are deleted, while the cluster still knows how to stop them and in which order.
 pub fn stop_first(session: &mut Session, line: &Line, words: &[String]) -> Result {
     if session.mode.force || session.mode.dry_run {
         return Ok(());
@@ -107,7 +107,7 @@ pub fn stop_first(session: &mut Session, line: &Line, words: &[String]) -> Resul
 pub fn delete(work: &mut Work, _: &Line, words: &[String]) -> Result {
     deletable(work, words)?;
     for id in words {
-        // It may have gone with one that was named before it.
+        // The resource may have been deleted together with one named earlier.
         let Some(own) = work.conf.resource(id) else { continue };
         if own.tag() == "group" {
             work.report.say(format!("Removing group: {id} (and all resources within group)"));
@@ -192,7 +192,7 @@ pub fn restart(session: &mut Session, _: &Line, words: &[String]) -> Result {
     }
 }
 
-/// `[ID] [node=NODE]`
+/// Parses `[ID] [node=NODE]`.
 pub fn resource_and_node<'a>(line: &Line, words: &'a [String]) -> Result<(Option<&'a str>, Option<String>)> {
     let id = words.first().filter(|word| !word.contains('='));
     let mut options = pairs(&words[usize::from(id.is_some())..])?;

@@ -1,4 +1,4 @@
-//! Properties, defaults, and what nodes are in.
+//! Cluster properties, defaults and node modes.
 
 use ha_conf::rm::{is_default, is_property};
 use serde_json::{Map, Value, json};
@@ -52,7 +52,7 @@ pub fn unset(work: &mut Work, _: &Line, words: &[String]) -> Result {
     crate::error::refuse_all(errors)
 }
 
-/// What is to be set; none where they are to be shown.
+/// Returns the defaults to set, or `None` if the command should show them.
 fn wanted(work: &mut Work, words: &[String]) -> Result<Option<Pairs>> {
     let mut given = match words {
         [] => return Ok(None),

@@ -1,4 +1,4 @@
-//! What runs where.
+//! The status commands, which show what runs where.
 
 use ha_ctl::mon::{self, Show};
 use ha_manager::api::NodeState;
@@ -54,7 +54,7 @@ pub fn resources(session: &mut Session, line: &Line, words: &[String]) -> Result
     }
 }
 
-/// Of pcs 0.9.
+/// `resource show` from pcs 0.9.
 pub fn show(session: &mut Session, line: &Line, words: &[String]) -> Result {
     if words.is_empty() && !line.has("--full") {
         return resources(session, line, words);

@@ -107,7 +107,7 @@ pub fn add_level(work: &mut Work, _: &Line, words: &[String]) -> Result {
     Ok(())
 }
 
-/// Takes the levels away that have `number`, of the node that `words` name; gives how many.
+/// Removes the levels with `number` from the node that `words` names, and returns how many were removed.
 fn remove(work: &mut Work, number: Option<u32>, words: &[String]) -> Result<usize> {
     let node = match strs(words)[..] {
         [] => None,

@@ -15,20 +15,20 @@ type OnCluster = fn(&mut Session, &Line, &[String]) -> Result;
 pub enum Run {
     /// Changes the configuration.
     Change(OnText),
-    /// Reads it.
+    /// Reads the configuration.
     Show(OnText),
-    /// Asks the cluster or the machine.
+    /// Sends requests to the cluster or the host.
     Ask(OnCluster),
-    /// One after the other.
+    /// Runs a step on the cluster, and then changes the configuration.
     Prepared(OnCluster, OnText),
 }
 
 pub struct Command {
-    /// `|` parts words that mean the same.
+    /// The command's words. `|` separates synonyms.
     pub words: &'static str,
-    /// What follows them. It takes the options that are named here, and those that all of its kind take.
+    /// The syntax of the arguments. The command accepts the options named here, and those common to its kind.
     pub takes: &'static str,
-    /// Empty for another name of a command.
+    /// The help text. Empty for an alias of another command.
     pub about: &'static str,
     pub run: Run,
 }
