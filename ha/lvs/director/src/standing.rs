@@ -21,7 +21,7 @@ const STEPS: u32 = 10;
 const DRAIN: Duration = Duration::from_secs(900);
 /// Number of sh buckets. They are assigned to the first servers in the list.
 const SH_BUCKETS: usize = 256;
-/// With more servers out than this for each one in use, mh may have no bucket for those in use.
+/// If more than this many servers are out for each server in use, mh may give no bucket to the servers in use.
 const OUT_PER_USED_MAX: usize = 7;
 const ISCSI_PORT: u16 = 3260;
 
@@ -117,7 +117,7 @@ pub(crate) struct Planned {
     pub standing: Standing,
     /// The weight that ipvsadm lists, or `None` if it does not list the server.
     pub listed: Option<u32>,
-    /// Its weight is 0 because of a check or the director, and not because the administrator set that.
+    /// The weight is 0 because of a check or the director, not because the administrator set it.
     pub is_taken_out: bool,
 }
 
@@ -264,7 +264,7 @@ impl Memory {
         let had = self.has_quorum.unwrap_or(!file.servers.iter().any(|server| server.alpha));
         let needed = if had { quorum.saturating_sub(hysteresis) } else { quorum + hysteresis }.max(1);
         let (has, key) = (sum >= needed, file.service.key);
-        // In a cluster, "quorum" alone would be taken for the cluster's.
+        // Name the real servers, because in a cluster "quorum" alone would be mistaken for the cluster's quorum.
         let (lacks, has_enough) = match file.quorum {
             0 | 1 => ("has no real server", "has a real server again"),
             _ => ("has lost its quorum of real servers", "has its quorum of real servers"),

@@ -129,7 +129,8 @@ pub struct Status {
     /// Some virtual addresses that get no new connections here, because they are not local. That is normal on a backup.
     #[serde(default)]
     pub absent_addresses: Vec<IpAddr>,
-    /// Services whose recent new connections were all stopped by the firewall or routing, where that may be intended. Otherwise it is a problem.
+    /// Services whose recent new connections were all stopped by the firewall or routing, if that may be intended. Other blocked
+    /// services are listed as problems.
     #[serde(default)]
     pub blocked: Vec<String>,
     /// The status of each virtual router.

@@ -111,7 +111,7 @@ impl DataPath {
         trap.set(services).map_err(|e| e.to_string())
     }
 
-    /// Catches these services in addition to the others. Returns false if [`Self::catch`] has to come first.
+    /// Captures these services' packets in addition to the others. Returns false if [`Self::catch`] must be called first.
     pub fn catch_more(&mut self, services: &[(Service, Vec<Server>)]) -> Result<bool, String> {
         if let Some(table) = &self.table {
             let sources = sources(services)?;

@@ -11,7 +11,7 @@ use lvs_model::{Family, Protocol, ServiceKey};
 
 use crate::nft::Nft;
 
-/// For how long a checkpoint remembers a service.
+/// How long a checkpoint remembers a service.
 pub const WINDOW_S: u32 = 60;
 /// The sets that select services. Each checkpoint has a set with the same key for each of them.
 pub const SELECTORS: [&str; 3] = ["services", "services_all_ports", "marks"];

@@ -1,4 +1,4 @@
-//! Finds the administrator's chains that act on the packets of services with ip_vs, but may not see them here.
+//! Finds the administrator's chains that would act on the packets of services with ip_vs, but may not see them here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, io};

@@ -101,7 +101,7 @@ impl Catcher {
         new
     }
 
-    /// Catches these services too, and returns what was not caught before. The cost does not depend on the size of the table.
+    /// Adds these services, and returns what was not captured before. The cost does not depend on the size of the table.
     pub fn add(&mut self, services: &[(Service, Vec<Server>)]) -> Catch {
         let mut new = self.needed_for(services);
         self.services.add(&mut self.catch.services, &mut new.services);

@@ -163,7 +163,7 @@ fn stamping() -> String {
         rules.push(format!("{} jump byte{byte}", has(0xff)));
     }
     table.chain("stamp_copies", &format!("type filter hook egress device \"lo\" priority {LATE}"), &rules);
-    // Earlier releases had this chain on the TAP device.
+    // Delete the chain that earlier releases attached to the TAP device.
     table.chain("stamp", "", &[]);
     table.contents += &format!("delete chain {} stamp\n", table.name);
     table.text()
@@ -273,8 +273,9 @@ impl Rules {
         self.among('d', "servers", &format!("update @direct {{ {} }}", self.flow('d'))).to_vec()
     }
 
-    /// A packet that can begin a connection is tracked, routed and taken at the end of `input`, where ip_vs takes it. Later segments
-    /// and replies are taken untracked at the end of `prerouting`: they belong to connections that the firewall has admitted.
+    /// A packet that can start a connection is tracked, routed, and captured at the end of `input`, as with ip_vs. Later segments
+    /// and replies are captured untracked at the end of `prerouting`, because they belong to connections that the firewall has
+    /// admitted.
     fn inbound_hooks(&mut self, mac: [u8; 6], bridges: &Bridges, scheduling: Scheduling) {
         let given_back = format!("@ll,0,48 {}", hex(&mac));
         let mut others = vec!["iif lo accept".to_owned(), "meta pkttype != host accept".into()];

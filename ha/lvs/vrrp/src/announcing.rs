@@ -1,4 +1,4 @@
-//! When a master announces its addresses.
+//! Schedules a master's address announcements.
 
 use std::time::Duration;
 

@@ -95,7 +95,8 @@ fn option(word: &str, address: &mut Address, args: &mut Args<'_>) -> Result {
         "preferred_lft" => {
             let seconds =
                 args.one_of(&["forever"]).map_or_else(|| args.number(0..=u32::MAX), |_| Ok(u32::MAX))?;
-            // A countdown ends in the same state, and the master would restart it whenever it sets the address.
+            // Treat a finite lifetime as 0. The countdown would also end with a deprecated address, and the master would restart
+            // it whenever it sets the address.
             address.is_deprecated = seconds != u32::MAX;
             if address.is_deprecated && seconds > 0 {
                 args.notice("a finite preferred_lft counts as 0: the address is deprecated immediately");

@@ -1,4 +1,4 @@
-//! Applies ipvsadm's changes. A change to one service reads, catches and records only that service.
+//! Applies ipvsadm's changes. A change to one service reads, traps and records only that service.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,8 @@ enum Undo {
 }
 
 impl Running {
-    /// A refused change leaves no trace. Every other one is in the kernel and recorded for the next daemon.
+    /// Applies a batch of changes. A refused change leaves no trace. Every other change is in the kernel and recorded for the
+    /// next daemon.
     pub fn change(&mut self, changes: &[Change]) -> Vec<Option<Refusal>> {
         let all = |why: String| vec![Some(Refusal::Failed(why)); changes.len()];
         if self.has_ended || changes.len() > CHANGES_MAX {
