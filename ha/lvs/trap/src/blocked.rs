@@ -1,7 +1,7 @@
-//! Finds the services whose new connections reach this host but not the scheduler, and says how to repair that.
+//! Finds the services whose new connections reach this host but not the scheduler, and explains how to repair that.
 //!
-//! At each [`Checkpoint`], the rules add the service of a first packet to a set whose elements expire. The last checkpoint that has
-//! seen a service shows which part of the host stops its packets.
+//! At each [`Checkpoint`], the rules add the service of a first packet to a set whose elements expire. The last checkpoint that
+//! has seen a service shows which part of the host stops its packets.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,7 +11,7 @@ use lvs_model::{Family, Protocol, ServiceKey};
 
 use crate::nft::Nft;
 
-/// For how long a checkpoint remembers a service.
+/// How long a checkpoint remembers a service.
 pub const WINDOW_S: u32 = 60;
 /// The sets that select services. Each checkpoint has a set with the same key for each of them.
 pub const SELECTORS: [&str; 3] = ["services", "services_all_ports", "marks"];
@@ -27,7 +27,7 @@ pub enum Checkpoint {
     Routed,
     /// The end of `input`.
     Admitted,
-    /// It came back through `lo` instead of going to the daemon or a real server.
+    /// The packet came back through `lo` instead of going to the daemon or a real server.
     Returned,
 }
 

@@ -1,4 +1,4 @@
-//! Lists of addresses and routes, in the words of `ip`.
+//! Parses lists of addresses and routes in the syntax of `ip`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -95,7 +95,8 @@ fn option(word: &str, address: &mut Address, args: &mut Args<'_>) -> Result {
         "preferred_lft" => {
             let seconds =
                 args.one_of(&["forever"]).map_or_else(|| args.number(0..=u32::MAX), |_| Ok(u32::MAX))?;
-            // A countdown ends in the same state, and the master would restart it whenever it sets the address.
+            // Treat a finite lifetime as 0. The countdown would also end with a deprecated address, and the master would restart
+            // it whenever it sets the address.
             address.is_deprecated = seconds != u32::MAX;
             if address.is_deprecated && seconds > 0 {
                 args.notice("a finite preferred_lft counts as 0: the address is deprecated immediately");
@@ -117,7 +118,7 @@ fn scope(text: &str) -> Parsed<u8> {
     text.parse().or_else(|_| value::choice(text, &SCOPES))
 }
 
-/// One route a line.
+/// Parses one route per line.
 pub(super) fn routes(into: &mut Vec<Route>, args: &mut Args<'_>) -> Result {
     args.list(|entry| route(entry).map(|route| into.push(route)))
 }
@@ -167,7 +168,7 @@ fn route(args: &mut Args<'_>) -> Result<Route> {
     }
 }
 
-/// None: all addresses of the route's family.
+/// Returns `None` for the default route of the route's address family.
 fn destination(text: &str) -> Parsed<Option<(IpAddr, u8)>> {
     match text {
         "default" | "any" | "all" => Ok(None),
