@@ -1,8 +1,10 @@
-//! What a resource has of its cluster: answers that wait, a peer that may not be met, devices that are to be primary again.
+//! Applies the cluster's verdicts to one resource: holds back replies, blocks connections, and tracks volumes to promote again.
 //!
-//! Invariants: a user has no answer while this node may not act: others may have gone on. Nobody connects to a peer that is no member: what
-//! it holds of before would reach this node's disk. Where this node gave up, it is a primary again only with the peer's data, or where that
-//! one cannot have newer ones.
+//! Invariants:
+//!
+//! - No request completes successfully without a valid lease, because other nodes may have continued without this one.
+//! - No connection is made to a peer that is not a member, because its old requests could reach this node's disk.
+//! - After it has demoted, this node becomes primary again only if it has the peer's data or the peer cannot have newer data.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -11,52 +13,53 @@ use replicator_wire::{ConnectionState as Conn, DiskState, Role, State};
 
 use crate::Word;
 
-/// A request that is over, and how it went.
+/// A finished request and its result.
 type Answer = (Request, Result<(), IoError>);
 
-/// What is to be done with a resource, in order.
+/// An action to apply to a resource. Steps run in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// End the connection, or the try to have one. With the reason.
+    /// Close the connection or stop connecting, for the given reason.
     Separate(String),
-    /// The peer is harmless: the machine goes on without it.
+    /// The peer is fenced: the state machine continues without it.
     GoOn,
-    /// Refuse what users wait for, held answers too; the machine gives its volumes up.
+    /// Fail all pending requests, including held replies, and demote the volumes.
     GiveUp(String),
 }
 
-/// See the module.
+/// The cluster-related state of one resource.
 #[derive(Default)]
 pub struct Guard {
     /// The peer is a node of this node's cluster.
     pub has_peer: bool,
-    /// What the last connection allowed, while there is none.
+    /// Whether the last connection allowed two primaries. Used while disconnected.
     pub two_primaries: bool,
     may_connect: bool,
     is_harmless: bool,
-    /// The last word was to withdraw, or to stay apart after that; and whether all data were here then.
+    /// Set from a `Withdraw` verdict until a `Together` or `GiveUp`. The value is whether all volumes were UpToDate at the
+    /// withdrawal.
     withdrawn: Option<bool>,
-    /// Volumes that are to be primary again.
+    /// Volumes to promote again.
     returns: BTreeSet<u16>,
-    /// Requests that are over, and whose users may not know it yet.
+    /// Finished requests whose results must not be reported yet.
     held: VecDeque<Answer>,
     steps: VecDeque<Step>,
 }
 
 impl Guard {
-    /// Whether both nodes may connect. Not before it is said who goes on: both would be primary, with data that differ.
+    /// Whether the nodes may connect. They may not while a verdict is pending, because both could be primary with different data.
     pub fn may_connect(&self, states: &[(u16, State)]) -> bool {
         self.may_connect && !waits_for_word(states)
     }
 
-    /// Whether the cluster knows that nobody else uses the data.
+    /// Whether the cluster knows that no other node uses the data.
     pub fn is_harmless(&self) -> bool {
         self.is_harmless
     }
 
-    /// Takes what the cluster says; steps follow where the resource `is_guarded` already.
+    /// Records a verdict. Steps are queued only if the resource `is_guarded` already.
     pub fn heed(&mut self, word: Word, is_guarded: bool) {
-        // It counts for a connection that is just being made, too.
+        // This also applies to a connection that is being established.
         self.may_connect = word == Word::Together;
         self.is_harmless = word == Word::Harmless;
         self.withdrawn = match word {
@@ -75,11 +78,12 @@ impl Guard {
         self.steps.extend(steps.into_iter().filter(|_| is_guarded));
     }
 
-    /// The next step; `states`: of all volumes, after the step before.
+    /// Returns the next step. `states` holds the states of all volumes after the previous step.
     pub fn step(&mut self, states: &[(u16, State)]) -> Option<Step> {
         let step = self.steps.pop_front()?;
         match &step {
-            // Who had all data when it withdrew has them still: the peer could go on only by this node's eviction, or by its word.
+            // A node that was up to date when it withdrew still is: the peer could have continued only after this node's eviction
+            // or consent.
             Step::GoOn if self.withdrawn.take() != Some(true) && !goes_on(states) => {
                 return self.step(states);
             }
@@ -94,7 +98,7 @@ impl Guard {
         Some(step)
     }
 
-    /// An answer for a user: comes back at once where that may know it now. Of an error nothing follows that could be wrong later.
+    /// Returns the reply if it may be delivered now, and otherwise holds it. Errors are never held, because they promise nothing.
     pub fn answer(&mut self, request: Request, result: Result<(), IoError>, may_act: bool) -> Option<Answer> {
         if result.is_err() || self.held.is_empty() && may_act {
             return Some((request, result));
@@ -103,12 +107,12 @@ impl Guard {
         None
     }
 
-    /// What was held, for users who may know it now, or are refused.
+    /// Takes the held replies, so that the caller can deliver or fail them.
     pub fn take_held(&mut self) -> VecDeque<Answer> {
         std::mem::take(&mut self.held)
     }
 
-    /// Somebody wants a volume to be primary as soon as that may be; or does not any more.
+    /// Sets whether to promote a volume as soon as that is allowed.
     pub fn set_returns(&mut self, volume: u16, wanted: bool) {
         if wanted {
             self.returns.insert(volume);
@@ -117,7 +121,7 @@ impl Guard {
         }
     }
 
-    /// Volumes that may be primary again, on a node that may act.
+    /// The volumes that may be promoted again, provided that the node holds a valid lease.
     pub fn returning(&mut self, states: &[(u16, State)]) -> Vec<u16> {
         self.returns.retain(|number| !states.iter().any(|(n, s)| n == number && s.role == Role::Primary));
         let ready = states.iter().filter(|(number, state)| {
@@ -131,27 +135,28 @@ impl Guard {
         ready.map(|(number, _)| *number).collect()
     }
 
-    /// Whether something waits for its time.
+    /// Whether any reply or promotion is pending.
     pub fn waits(&self) -> bool {
         !(self.held.is_empty() && self.returns.is_empty())
     }
 }
 
 impl Drop for Guard {
-    /// For a thread that stops: whoever waits for a request is gone too.
+    /// Abandons the held requests. The thread is stopping, so their submitters are gone too.
     fn drop(&mut self) {
         self.held.drain(..).for_each(|(request, _)| request.abandon());
     }
 }
 
-/// Whether a node goes on where its peer is harmless. Where its data are whole, nobody has newer ones: who was not there gave up.
+/// Whether this node continues once its peer is fenced. If its data is up to date, no newer data exists, because the absent peer
+/// has demoted.
 fn goes_on(states: &[(u16, State)]) -> bool {
     let whole = states.iter().all(|(_, state)| state.disk == DiskState::UpToDate);
-    // It may be told again.
+    // The verdict can be repeated.
     whole && states.iter().any(|(_, s)| s.suspended_fencing || s.peer_disk > DiskState::Outdated)
 }
 
-/// Whether a resource waits for a word, and has all data.
+/// Whether a resource is waiting for a verdict and all its volumes are UpToDate.
 pub fn waits_for_word(states: &[(u16, State)]) -> bool {
     states.iter().any(|(_, state)| state.suspended_fencing)
         && states.iter().all(|(_, state)| state.disk == DiskState::UpToDate)
@@ -163,7 +168,7 @@ mod tests {
 
     use super::*;
 
-    /// A primary that lost its peer, and waits for a word.
+    /// A primary that has lost its peer and is waiting for a verdict.
     const APART: State = State {
         role: Primary,
         peer: replicator_wire::Role::Unknown,
@@ -242,7 +247,7 @@ mod tests {
     fn answers_wait_in_order_until_the_node_may_act() {
         let mut guard = Guard::default();
         assert!(guard.answer(Request::flush(), Ok(()), false).is_none());
-        // The one before it comes first.
+        // Queued behind the earlier reply.
         assert!(guard.answer(Request::flush(), Ok(()), true).is_none());
         assert!(guard.answer(Request::flush(), Err(block::IoErrorKind::Medium.into()), false).is_some());
         assert_eq!(guard.take_held().len(), 2);

@@ -1,4 +1,4 @@
-//! A replicated device whose two nodes are in one cluster: where they lose each other, the cluster says who goes on.
+//! Replication between two nodes of one cluster. If the nodes lose contact, the cluster decides which one continues.
 //!
 //! ```text
 //!   cluster's group ─ News ─▶ Referee ─ Word ─▶ Guard ─ Step ─▶ the device's machine, its connection, its users
@@ -6,7 +6,7 @@
 //!                               └────────────── "the peer is lost" ────────────────┘
 //! ```
 //!
-//! [`Referee`] is one for each node, and decides alike on both; [`Guard`] is one for each resource.
+//! Each node has one [`Referee`], and both reach the same decision. Each resource has one [`Guard`].
 
 mod guard;
 mod referee;
@@ -16,17 +16,17 @@ pub use guard::{Guard, Step, waits_for_word};
 pub use referee::Referee;
 pub use rules::Act;
 
-/// What the cluster says to a resource.
+/// The cluster's verdict for a resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Word {
-    /// The peer is a member: both may connect.
+    /// The peer is a member, so the nodes may connect.
     Together,
-    /// The peer is no member, or it is not said yet who goes on: nobody connects.
+    /// The nodes must not connect, because the peer is not a member or it is still undecided which node continues.
     Apart,
-    /// The peer does nothing with its data any more: this node goes on without it.
+    /// The peer no longer uses its data, so this node continues without it.
     Harmless,
-    /// Others may go on without this node: it does not. With the reason.
+    /// This node must demote, because others may continue without it. Carries the reason.
     GiveUp(String),
-    /// The same for lack of quorum: nobody has gone on without this node, unless [`Word::GiveUp`] follows.
+    /// This node must demote because it lacks quorum. No other node has continued without it, unless [`Word::GiveUp`] follows.
     Withdraw(String),
 }

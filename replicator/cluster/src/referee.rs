@@ -1,4 +1,4 @@
-//! The [`Rules`] through time: what had no effect is said again, and who may not act for long gives up.
+//! Adds timers to the [`Rules`]: repeats messages that had no effect, and demotes a node that lacks a valid lease for too long.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,58 +8,59 @@ use ha_node::group::News;
 
 use crate::rules::{Act, Rules};
 
-/// Until what was said without an effect is said again.
+/// Delay before a message that had no effect is repeated.
 const AGAIN: Duration = Duration::from_secs(1);
-/// For how long requests wait for a cluster without quorum. Then they are refused, so that initiators take another path.
+/// How long requests wait while there is no quorum. They then fail, so that initiators switch to another path.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// See the module.
+/// Turns group events and timeouts into verdicts for this node's resources.
 #[derive(Debug, Default)]
 pub struct Referee {
     rules: Rules,
-    /// Resources that wait for a word.
+    /// Resources that are waiting for a verdict.
     apart: BTreeSet<String>,
-    /// Since when this node may not act, and whether it gave up since.
+    /// When this node lost its lease. `gave_up` records whether it has demoted since.
     suspended: Option<Mono>,
     gave_up: bool,
     /// See [`Referee::set_two_node`].
     two_node: bool,
-    /// When it looked last.
+    /// Time of the last check.
     looked: Mono,
 }
 
 impl Referee {
-    /// Whether there is anything to decide.
+    /// Whether any resource is registered.
     pub fn has_resources(&self) -> bool {
         self.rules.has_resources()
     }
 
-    /// Of two nodes without a third vote, the survivor has no quorum either until it has fenced the other one, however long that takes.
-    /// So neither gives up: mounts and volumes have no other path, and the loser is about to be fenced.
+    /// Disables demotion for lack of quorum, for a two-node cluster without a third vote. There, the survivor also lacks quorum
+    /// until it has fenced its peer, however long that takes. Neither node demotes, because mounts and volumes have no other path
+    /// and the loser is about to be fenced.
     pub fn set_two_node(&mut self, two_node: bool) {
         self.two_node = two_node;
     }
 
-    /// Since when it may not act, where it is to give up for that.
+    /// When this node lost its lease, if it still has to demote for that reason.
     fn retreats(&self) -> Option<Mono> {
         self.suspended.filter(|_| !self.gave_up && !self.two_node)
     }
 
-    /// A resource whose peer is that node.
+    /// Registers a resource whose peer is the node `peer`.
     pub fn know(&mut self, now: Mono, resource: &str, peer: NodeId) -> Vec<Act> {
         let acts = self.rules.know(resource, peer);
         self.count(now);
         acts
     }
 
-    /// What follows from the group's news.
+    /// Handles a group event and returns the resulting actions.
     pub fn hear(&mut self, now: Mono, news: &News) -> Vec<Act> {
         let acts = self.rules.hear(news);
         self.count(now);
         acts
     }
 
-    /// A resource waits for a word.
+    /// Reports that a resource is waiting for a verdict.
     pub fn is_apart(&mut self, now: Mono, resource: &str) -> Vec<Act> {
         if self.apart.is_empty() {
             self.looked = now;
@@ -68,7 +69,7 @@ impl Referee {
         self.rules.is_apart(resource)
     }
 
-    /// This node ends: others may go on without it.
+    /// Demotes all resources because this node is stopping. Other nodes may continue without it.
     pub fn give_up(&self, why: &str) -> Vec<Act> {
         self.rules.give_up(why)
     }
@@ -87,7 +88,7 @@ impl Referee {
         if waits { self.looked + AGAIN } else { Mono::NEVER }
     }
 
-    /// Says again what had no effect yet, to resources that still wait; gives up where there is no quorum for long.
+    /// Repeats the messages for resources that are still waiting. Demotes if quorum has been missing for too long.
     pub fn tick(&mut self, now: Mono, waits: impl Fn(&str) -> bool) -> Vec<Act> {
         self.looked = now;
         self.apart.retain(|resource| waits(resource));

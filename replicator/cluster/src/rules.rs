@@ -1,10 +1,10 @@
-//! Which of two nodes goes on with a resource where they lose each other: what follows from the news of the cluster's group, which both hear
-//! in one order.
+//! Decides which of two nodes continues with a resource after they lose contact. The decision follows from the events of the
+//! cluster's group, which both nodes receive in the same order.
 //!
-//! | what is lost | who goes on |
+//! | failure | who continues |
 //! |---|---|
-//! | a node | the others, once it is harmless: it was fenced, or had left |
-//! | only the replicator's connection | whoever says so first: the other one gives the device up, and says that |
+//! | a node | the others, once the node has been fenced or has left |
+//! | only the replication link | the first node to report it, after the other has demoted and confirmed that |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,36 +13,36 @@ use ha_node::group::News;
 
 use crate::Word;
 
-/// What is to be done, in order.
+/// An action for the caller to perform, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Act {
-    /// Tell a resource what the cluster says.
+    /// Deliver a verdict to a resource.
     Tell(String, Word),
-    /// Tell the group.
+    /// Send a message to the group.
     Say(Vec<u8>),
-    /// Everything of before the eviction is given up.
+    /// Report that all state from before the eviction has been released.
     Release,
 }
 
-/// What members say to each other: a letter, and the name of a resource.
+/// A group message is one of these letters, followed by the name of a resource.
 const LOST: u8 = b'l';
 const GAVE_UP: u8 = b'g';
 
 #[derive(Debug)]
 struct Resource {
     peer: NodeId,
-    /// Who goes on without the other one, until that one has given up.
+    /// The node that will continue alone. Cleared once the other node has demoted.
     claim: Option<NodeId>,
 }
 
-/// See the module.
+/// The decision logic, without timers.
 #[derive(Debug, Default)]
 pub struct Rules {
     me: Option<NodeId>,
     members: BTreeSet<NodeId>,
-    /// Nodes that are lost, and may still act.
+    /// Failed nodes that may still be writing.
     feared: BTreeSet<NodeId>,
-    /// This node may act.
+    /// This node holds a valid lease.
     acts: bool,
     resources: BTreeMap<String, Resource>,
 }
@@ -52,17 +52,17 @@ fn message(kind: u8, resource: &str) -> Vec<u8> {
 }
 
 impl Rules {
-    /// Whether this node may act, as it was told last.
+    /// Whether this node holds a valid lease, according to the latest event.
     pub fn acts(&self) -> bool {
         self.acts
     }
 
-    /// Whether there is anything to decide.
+    /// Whether any resource is registered.
     pub fn has_resources(&self) -> bool {
         !self.resources.is_empty()
     }
 
-    /// A resource whose peer is that node.
+    /// Registers a resource whose peer is the node `peer`.
     pub fn know(&mut self, resource: &str, peer: NodeId) -> Vec<Act> {
         self.resources.insert(resource.to_owned(), Resource { peer, claim: None });
         if self.acts { vec![self.word(resource, peer)] } else { Vec::new() }
@@ -77,13 +77,13 @@ impl Rules {
         Act::Tell(resource.to_owned(), word)
     }
 
-    /// Nothing while this node may not act: all of it is said once it may.
+    /// Returns no verdicts while this node has no lease. All of them are delivered once it has one.
     fn words(&self, whom: impl Fn(NodeId) -> bool) -> Vec<Act> {
         let about = self.resources.iter().filter(|(_, resource)| self.acts && whom(resource.peer));
         about.map(|(name, resource)| self.word(name, resource.peer)).collect()
     }
 
-    /// A resource waits for a word. Where its peer is a member, only their connection is lost.
+    /// Handles a resource that is waiting for a verdict. If its peer is still a member, only the replication link has failed.
     pub fn is_apart(&self, resource: &str) -> Vec<Act> {
         match self.resources.get(resource) {
             Some(known) if self.acts && self.members.contains(&known.peer) => {
@@ -94,23 +94,23 @@ impl Rules {
         }
     }
 
-    /// Others may go on without this node.
+    /// Demotes all resources, because others may continue without this node.
     pub fn give_up(&self, why: &str) -> Vec<Act> {
         let tell = |name: &String| Act::Tell(name.clone(), Word::GiveUp(why.to_owned()));
         self.resources.keys().map(tell).collect()
     }
 
-    /// This node may not act, and has not heard that others went on.
+    /// Demotes all resources, because this node has no lease. It has not learned that others continued.
     pub fn withdraw(&self, why: &str) -> Vec<Act> {
         self.resources.keys().map(|name| Act::Tell(name.clone(), Word::Withdraw(why.to_owned()))).collect()
     }
 
-    /// What follows from the group's news.
+    /// Handles a group event and returns the resulting actions.
     pub fn hear(&mut self, news: &News) -> Vec<Act> {
         match news {
             News::Active { life, .. } => {
                 self.me = Some(life.node);
-                // Comes again with each view; what is being decided goes on.
+                // This event repeats with each view. A decision in progress continues.
                 if std::mem::replace(&mut self.acts, true) { Vec::new() } else { self.words(|_| true) }
             }
             News::Suspended => {
@@ -121,7 +121,7 @@ impl Rules {
                 let before = std::mem::take(&mut self.members);
                 self.members = members.all.iter().copied().collect();
                 self.feared = members.feared.iter().map(|life| life.node).collect();
-                // Who left may still act, until it is said to be harmless.
+                // A node that left may still write until it is reported as fenced.
                 self.feared.extend(members.left.iter().filter(|id| !self.members.contains(id)));
                 let joined: Vec<NodeId> = members.joined.iter().map(|life| life.node).collect();
                 let moved =
@@ -205,7 +205,7 @@ mod tests {
         Act::Tell("r0".into(), word)
     }
 
-    /// Both are members, and connected.
+    /// Both nodes are connected members.
     fn together() -> [Rules; 2] {
         [(ALICE, BOB), (BOB, ALICE)].map(|(me, peer)| {
             let mut referee = Rules::default();
@@ -241,7 +241,7 @@ mod tests {
         let mut both = together();
         let said = both.each_ref().map(|referee| referee.is_apart("r0"));
         let (mut queue, mut told) = (Vec::new(), [Vec::new(), Vec::new()]);
-        // Both say it, Bob first.
+        // Both nodes report the failure, Bob first.
         for (from, acts) in [(BOB, said[1].clone()), (ALICE, said[0].clone())] {
             queue.extend(acts.into_iter().map(|act| (from, act)));
         }

@@ -1,4 +1,4 @@
-//! A configuration as `drbdadm dump` prints it, letter by letter.
+//! Prints a configuration exactly as `drbdadm dump` does.
 
 use std::fmt::{self, Write};
 
@@ -9,12 +9,12 @@ use crate::model::{
 use crate::node::Node;
 use crate::options::Section;
 
-/// Where values begin, without the blank before them.
+/// The column at which values start, not counting the space before them.
 const VALUES: usize = 24;
-/// What a line's name takes at least, where that does not depend on its place.
+/// Minimum width of a name on lines whose alignment does not depend on the indentation.
 const NAME: usize = 16;
 
-/// A text as it stands in the file: in quotes where it has to.
+/// Formats a string for drbd.conf, in quotes if necessary.
 pub fn quoted(text: &str) -> String {
     if is_word(text) {
         return text.to_owned();
@@ -31,7 +31,7 @@ pub fn quoted(text: &str) -> String {
     out
 }
 
-/// The whole file, with what `node` is in each resource.
+/// Prints the whole configuration, with the status of `node` in each resource.
 pub fn dump(configuration: &Configuration, node: &Node<'_>) -> String {
     let mut out = Text::default();
     out.line(format_args!("# {}", base::text::shown(&configuration.file)));
@@ -46,7 +46,7 @@ pub fn dump(configuration: &Configuration, node: &Node<'_>) -> String {
     out.text
 }
 
-/// One resource.
+/// Prints one resource.
 pub fn dump_resource(resource: &Resource, node: &Node<'_>) -> String {
     let mut out = Text::default();
     out.resource(resource, node);
@@ -73,7 +73,7 @@ impl Text {
         self.line(format_args!("}}"));
     }
 
-    /// A name that takes as much of the line as is left before the values.
+    /// Prints a name, padded to the value column, and its value.
     fn aligned(&mut self, name: &str, value: fmt::Arguments<'_>) {
         let width = VALUES.saturating_sub(self.indent);
         self.line(format_args!("{name:width$} {value};"));

@@ -1,4 +1,4 @@
-//! The grammar of drbd.conf's words, as rules of nom.
+//! The lexical grammar of drbd.conf, as nom parsers.
 //!
 //! ```text
 //! blank   = white space | "#" up to the end of the line
@@ -19,20 +19,20 @@ use nom::multi::many0_count;
 use nom::sequence::{delimited, pair, preceded, terminated};
 use nom::{IResult, Parser};
 
-/// One piece of the text.
+/// A lexical token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Token<'t> {
     /// A plain word.
     Word(&'t str),
-    /// What stood in quotes.
+    /// The contents of a quoted string.
     Quoted(Cow<'t, str>),
     /// An IPv6 address, without its brackets.
     Inet6(&'t str),
     /// One of `{};:[]`.
     Mark(char),
-    /// A quote that has no end on its line.
+    /// A quoted string that is not closed on its line.
     Open(&'t str),
-    /// A word with letters that have to be in quotes.
+    /// An unquoted word with characters that require quotes.
     Bare(&'t str),
 }
 
@@ -42,7 +42,7 @@ fn is_plain(c: char) -> bool {
     c.is_ascii_alphanumeric() || "._/-".contains(c)
 }
 
-/// Whether `text` is a word without quotes around it.
+/// Whether `text` is valid without quotes.
 pub(crate) fn is_word(text: &str) -> bool {
     !text.is_empty() && text.chars().all(is_plain)
 }
@@ -56,7 +56,7 @@ fn comment(text: &str) -> Parsed<'_, &str> {
     recognize(pair(char('#'), take_while(|c| c != '\n'))).parse(text)
 }
 
-/// The next piece; there is one wherever the text has not ended.
+/// Parses the next token. Fails only at the end of the input.
 pub(crate) fn token(text: &str) -> Parsed<'_, Token<'_>> {
     alt((
         map(terminated(take_while1(is_plain), peek(end)), Token::Word),
@@ -72,7 +72,7 @@ pub(crate) fn token(text: &str) -> Parsed<'_, Token<'_>> {
     .parse(text)
 }
 
-/// What may stand right behind a word.
+/// Matches what may directly follow a word.
 fn end(text: &str) -> Parsed<'_, ()> {
     alt((value((), eof), value((), satisfy(|c| c.is_whitespace() || "{};:[]\"#".contains(c))))).parse(text)
 }
@@ -83,7 +83,7 @@ fn quoted(text: &str) -> Parsed<'_, Cow<'_, str>> {
     map(delimited(char('"'), inside, char('"')), unescape).parse(text)
 }
 
-/// A backslash goes away, and leaves what follows it as it is.
+/// Removes each escaping backslash and keeps the next character literally.
 fn unescape(text: &str) -> Cow<'_, str> {
     if !text.contains('\\') {
         return Cow::Borrowed(text);
@@ -103,7 +103,7 @@ fn inet6(text: &str) -> Parsed<'_, &str> {
     delimited(char('['), recognize(pair(address, opt(zone))), char(']')).parse(text)
 }
 
-/// What `skip` leaves out: words up to a brace, and everything up to the brace that belongs to it.
+/// Matches the text that `skip` ignores: words up to an opening brace, then everything up to the matching closing brace.
 pub(crate) fn skipped(text: &str) -> Parsed<'_, &str> {
     let name = alt((value((), quoted), value((), is_not("\"#{};")), value((), comment)));
     let (inside, _) = pair(many0_count(name), char('{')).parse(text)?;

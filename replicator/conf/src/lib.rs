@@ -1,9 +1,9 @@
-//! drbd.conf with the grammar of DRBD 8.4.
+//! Parser for drbd.conf, with the grammar of DRBD 8.4.
 //!
-//! [`read`] makes a [`Configuration`] of a file and all that it includes, or tells all problems at once, each with its file, line
-//! and what would be right. The options stand in one table ([`options`]), from which reading, help and the typed options follow:
-//! [`Configuration::net_options`] and its like say what counts for a resource after all inheritance. [`dump`] and [`dump_xml`]
-//! print it as `drbdadm` does.
+//! [`read`] parses a file and its includes into a [`Configuration`], or reports all problems together, each with its file, line
+//! and the expected syntax. One table ([`options`]) drives parsing, help and the typed options. [`Configuration::net_options`]
+//! and similar methods return a resource's effective options after inheritance. [`dump`] and [`dump_xml`] print a configuration
+//! as `drbdadm` does.
 //!
 //! ```
 //! use plinth_replicator_conf::{Source, read};

@@ -1,4 +1,4 @@
-//! What a configuration says.
+//! The data model of a parsed configuration.
 
 use std::fmt;
 
@@ -7,37 +7,37 @@ use serde::{Deserialize, Serialize};
 use crate::options::{Section, Spec};
 use crate::problem::Place;
 
-/// All of it.
+/// A complete configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Configuration {
-    /// The file that was read first, as it was named.
+    /// The name of the first file, as given.
     pub file: String,
     /// The section `global`.
     pub global: Global,
-    /// The section `common`, where there is one.
+    /// The section `common`, if present.
     pub common: Option<Sections>,
-    /// In the order of the files.
+    /// The resources, in file order.
     pub resources: Vec<Resource>,
 }
 
-/// What concerns drbdadm itself.
+/// Settings for drbdadm itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Global {
-    /// Addresses need not be those of this machine.
+    /// Do not check that addresses belong to this host.
     pub disable_ip_verification: bool,
     /// A hint of how many devices there will be.
     pub minor_count: Option<u8>,
-    /// How often a dialog counts.
+    /// Refresh interval of the countdown dialog.
     pub dialog_refresh_seconds: u16,
-    /// Whether LINBIT may count this machine. Nothing is ever sent from here.
+    /// Whether LINBIT may count this installation. Plinth never sends anything.
     pub usage_count: Option<bool>,
-    /// Links of udev have the volume's number also where the file has none.
+    /// udev links include the volume number even if the file specifies none.
     pub udev_always_use_vnr: bool,
-    /// How long a command that should be quick may take.
+    /// Timeout for commands that should be quick.
     pub cmd_timeout_short_seconds: u16,
-    /// The same for others.
+    /// Timeout for other commands.
     pub cmd_timeout_medium_seconds: u16,
-    /// The same for those that wait for somebody; 0 is for ever.
+    /// Timeout for commands that wait for an event; 0 means no limit.
     pub cmd_timeout_long_seconds: u16,
 }
 
@@ -56,12 +56,12 @@ impl Default for Global {
     }
 }
 
-/// An option that the file sets, with its value as it stands there.
+/// An option that the file sets, with its value as written.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Setting {
     /// The option.
     pub option: &'static Spec,
-    /// Its value; a switch has `yes` or `no`.
+    /// Its value; `yes` or `no` for a boolean option.
     pub value: String,
     /// Where it is set.
     pub place: Place,
@@ -81,9 +81,9 @@ pub struct Sections {
     pub disk: Settings,
     /// `startup`
     pub startup: Settings,
-    /// `startup`: the timeouts count for stacked resources, too.
+    /// `startup`: the timeouts also apply to stacked resources.
     pub stacked_timeouts: bool,
-    /// `startup`: who becomes primary by the start script; `both` is all.
+    /// `startup`: the nodes that the init script promotes; `both` means all.
     pub become_primary_on: Vec<String>,
     /// `handlers`
     pub handlers: Settings,
@@ -106,7 +106,7 @@ impl Sections {
         }
     }
 
-    /// The same, to be changed.
+    /// The options of a section, mutably.
     pub(crate) fn of_mut(&mut self, section: Section) -> &mut Settings {
         match section {
             Section::Options => &mut self.options,
@@ -124,7 +124,7 @@ impl Sections {
 pub struct Resource {
     /// Its name.
     pub name: String,
-    /// Where it begins.
+    /// Where its definition starts.
     pub place: Place,
     /// Its options.
     pub sections: Sections,
@@ -132,49 +132,49 @@ pub struct Resource {
     pub hosts: Vec<Host>,
 }
 
-/// A node of a resource, or several that take it over from each other.
+/// A host section: one node of a resource, or several nodes that take over from each other.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Host {
-    /// Who it is.
+    /// How the host is identified.
     pub identity: Identity,
-    /// Where it begins.
+    /// Where the section starts.
     pub place: Place,
-    /// Where it listens.
+    /// The address on which it listens.
     pub address: Address,
-    /// Read and printed; nothing uses it.
+    /// Parsed and printed, but otherwise unused.
     pub alternate_link_address: Option<Address>,
-    /// What stands between it and its peer.
+    /// The proxy between this host and its peer.
     pub proxy: Option<HostProxy>,
-    /// Whether volumes are numbered in the file; else there is one at most.
+    /// Whether the file numbers the volumes. If not, there is at most one.
     pub explicit: bool,
-    /// By their numbers.
+    /// The volumes, sorted by number.
     pub volumes: Vec<Volume>,
 }
 
-/// By what a machine knows that it is meant.
+/// How a host recognizes its own section.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Identity {
     /// `on`: by its name.
     Names(Vec<String>),
     /// `floating`: by the address.
     Address,
-    /// `stacked-on-top-of`: whoever is primary of a resource below.
+    /// `stacked-on-top-of`: the node that is primary for a lower resource.
     Stacked {
-        /// That resource.
+        /// The lower resource.
         lower: String,
         /// Its nodes.
         names: Vec<String>,
     },
 }
 
-/// Another program's place in the connection.
+/// A host's `proxy` section, which routes the connection through an external program.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HostProxy {
-    /// The machine that it runs on.
+    /// The host on which the proxy runs.
     pub names: Vec<String>,
-    /// Its address for this node.
+    /// The address to which this node connects.
     pub inside: Address,
-    /// Its address for the peer's proxy.
+    /// The address to which the peer's proxy connects.
     pub outside: Address,
     /// Its options.
     pub options: Settings,
@@ -185,29 +185,29 @@ pub struct HostProxy {
 /// An address with its port.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Address {
-    /// The family.
+    /// The address family.
     pub family: Family,
-    /// As it stands in the file, without brackets.
+    /// The IP address as written, without brackets.
     pub ip: String,
     /// The port.
     pub port: u16,
 }
 
-/// How nodes talk.
+/// An address family, which selects the transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Family {
     /// TCP over IPv4.
     Ipv4,
     /// TCP over IPv6.
     Ipv6,
-    /// Dolphin's super sockets.
+    /// Dolphin SuperSockets.
     Ssocks,
     /// Sockets over InfiniBand.
     Sdp,
 }
 
 impl Family {
-    /// Its word in the file.
+    /// The keyword in drbd.conf.
     pub fn name(self) -> &'static str {
         match self {
             Family::Ipv4 => "ipv4",
@@ -232,13 +232,13 @@ impl fmt::Display for Address {
 /// A replicated device on one host.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Volume {
-    /// What its host's and its peer's part have in common.
+    /// The volume number, which is the same on both hosts.
     pub number: u16,
-    /// Its own options.
+    /// Disk options specific to this volume.
     pub disk_options: Settings,
     /// The device that is replicated.
     pub device: Device,
-    /// The disk that it uses.
+    /// The backing disk.
     pub disk: String,
     /// Where it keeps its metadata.
     pub meta_disk: MetaDisk,
@@ -247,9 +247,9 @@ pub struct Volume {
 /// A device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Device {
-    /// Its name, where the file has one.
+    /// Its name, if the file specifies one.
     pub name: Option<String>,
-    /// Its number.
+    /// Its minor number.
     pub minor: u32,
 }
 
@@ -260,19 +260,19 @@ impl Device {
     }
 }
 
-/// Where metadata is.
+/// The location of a volume's metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MetaDisk {
     /// At the end of the disk.
     Internal,
-    /// On a disk of its own.
+    /// On a dedicated disk.
     Whole(String),
-    /// In one of the parts of 128 MiB of a disk.
+    /// In a numbered 128 MiB slot of a disk.
     Indexed(String, u32),
 }
 
 impl Resource {
-    /// Whether one of its sides is another resource.
+    /// Whether one of its hosts is stacked on another resource.
     pub fn is_stacked(&self) -> bool {
         self.hosts.iter().any(|host| matches!(host.identity, Identity::Stacked { .. }))
     }

@@ -1,33 +1,33 @@
-//! Which parts of a configuration are about one machine.
+//! Selects the parts of a configuration that apply to one host.
 
 use crate::model::{Configuration, Host, Identity, Resource};
 use crate::stacked;
 
-/// A machine that reads the configuration.
+/// The host that reads the configuration.
 #[derive(Clone, Copy)]
 pub struct Node<'n> {
     /// Its name (`uname -n`).
     pub name: &'n str,
-    /// Whether an address is one of its own.
+    /// Returns whether an address belongs to this host.
     pub has_address: &'n dyn Fn(&str) -> bool,
 }
 
 /// Why there is no peer to connect to.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoPeer {
-    /// There is one host.
+    /// The resource has only one host.
     #[error("resource {0} has no second host")]
     Alone(String),
-    /// There are several.
+    /// The resource has several other hosts.
     #[error("resource {0} has several other hosts; --peer NAME chooses one of them")]
     Several(String),
-    /// There is none of that name.
+    /// No other host has the given name.
     #[error("resource {0} has no other host {1}")]
     Unknown(String, String),
 }
 
 impl Node<'_> {
-    /// Whether a host section is about this machine.
+    /// Whether a host section describes this host.
     pub fn is(&self, host: &Host) -> bool {
         match host.identity {
             Identity::Address => (self.has_address)(&host.address.ip),
@@ -35,17 +35,17 @@ impl Node<'_> {
         }
     }
 
-    /// The host of `resource` that this machine is.
+    /// This host's section in `resource`.
     pub fn host<'r>(&self, resource: &'r Resource) -> Option<&'r Host> {
         resource.hosts.iter().find(|host| self.is(host))
     }
 
-    /// Whether this machine has the resource on top of another one.
+    /// Whether the resource is stacked on another one on this host.
     pub fn is_stacked(&self, resource: &Resource) -> bool {
         self.host(resource).is_some_and(|host| matches!(host.identity, Identity::Stacked { .. }))
     }
 
-    /// Whom it replicates to: the other host, or of several the one called `wanted`.
+    /// The replication peer: the other host or, if there are several, the one named `wanted`.
     pub fn peer<'r>(&self, resource: &'r Resource, wanted: Option<&str>) -> Result<&'r Host, NoPeer> {
         let me = self.host(resource);
         let others: Vec<&Host> =
@@ -64,7 +64,7 @@ impl Node<'_> {
 }
 
 impl Configuration {
-    /// Gives stacked resources the devices below them as the machine `node` has them.
+    /// Resolves the lower devices of stacked resources for the host `node`.
     pub fn seen_by(mut self, node: &str) -> Configuration {
         stacked::settle(&mut self, node, None);
         self

@@ -1,18 +1,18 @@
-//! Patterns of `include`.
+//! Glob patterns for `include`.
 
-/// Whether a name stands for others.
+/// Whether a name contains wildcards.
 pub fn is_pattern(name: &str) -> bool {
     name.contains(['*', '?', '['])
 }
 
-/// Whether the name of one file or folder fits, as a shell has it: `*`, `?`, `[a-z]`, `[!a]`; a dot at its beginning is named.
+/// Matches one path component by shell rules: `*`, `?`, `[a-z]`, `[!a]`. A leading dot must be matched explicitly.
 pub fn matches(pattern: &str, name: &str) -> bool {
     if name.starts_with('.') && !pattern.starts_with('.') {
         return false;
     }
     let (pattern, name): (Vec<char>, Vec<char>) = (pattern.chars().collect(), name.chars().collect());
     let (mut at, mut seen) = (0, 0);
-    // Where to go on when the last `*` takes one letter more.
+    // Backtracking point: where to resume if the last `*` consumes one more character.
     let mut again: Option<(usize, usize)> = None;
     while seen < name.len() {
         let step = match pattern.get(at) {
@@ -37,14 +37,14 @@ pub fn matches(pattern: &str, name: &str) -> bool {
     pattern.get(at..).unwrap_or_default().iter().all(|c| *c == '*')
 }
 
-/// How much of the pattern a set takes with its brackets, if the letter is in it.
+/// If `letter` matches the set, returns the set's length in the pattern, including the brackets.
 fn one_of(set: &[char], letter: Option<char>) -> Option<usize> {
     let letter = letter?;
     let (negated, set) = match set.split_first() {
         Some(('!' | '^', rest)) => (true, rest),
         _ => (false, set),
     };
-    // A bracket that comes first is one of the letters.
+    // A leading bracket is a member of the set.
     let end = 1 + set.get(1..)?.iter().position(|c| *c == ']')?;
     let inside = set.get(..end)?;
     let mut found = false;

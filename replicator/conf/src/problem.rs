@@ -1,11 +1,11 @@
-//! What is found while a configuration is read: all problems at once, each with its file and line.
+//! Collects the problems found while parsing, so that all are reported together, each with its file and line.
 
 use std::fmt;
 use std::sync::Arc;
 
-/// Problems that are told at most.
+/// Maximum number of problems reported.
 pub const PROBLEMS_MAX: usize = 100;
-/// Letters of a wrong value that are told.
+/// Maximum number of characters of an invalid value that are shown.
 const SHOWN_MAX: usize = 40;
 
 /// A line of a file.
@@ -13,7 +13,7 @@ const SHOWN_MAX: usize = 40;
 pub struct Place {
     /// The file, as it was named when it was read.
     pub file: Arc<str>,
-    /// From 1 on.
+    /// The line number, starting at 1.
     pub line: u32,
 }
 
@@ -23,17 +23,17 @@ impl fmt::Display for Place {
     }
 }
 
-/// Something wrong, or without effect.
+/// An error, or a warning about something that has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{place}: {message}")]
 pub struct Problem {
-    /// Where.
+    /// The location.
     pub place: Place,
-    /// What is wrong, and what would be right.
+    /// What is wrong, and what was expected.
     pub message: String,
 }
 
-/// Collects them.
+/// Collects errors and warnings.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
     pub(crate) problems: Vec<Problem>,
@@ -41,7 +41,7 @@ pub(crate) struct Findings {
 }
 
 impl Findings {
-    /// What stands at `place` is wrong.
+    /// Records an error at `place`.
     pub fn problem(&mut self, place: &Place, message: impl Into<String>) {
         match self.problems.len() {
             0..PROBLEMS_MAX => push(&mut self.problems, place, message.into()),
@@ -52,20 +52,20 @@ impl Findings {
         }
     }
 
-    /// What stands at `place` is read, and does not do what it is there for.
+    /// Warns that the statement at `place` is accepted but does not have its intended effect.
     pub fn warn(&mut self, place: &Place, message: impl Into<String>) {
         if self.warnings.len() < PROBLEMS_MAX {
             push(&mut self.warnings, place, message.into());
         }
     }
 
-    /// `; is it votes?` where a known word is near. Looked for only while problems are told.
+    /// Returns a hint such as `; is it votes?` if a known keyword is similar. Skips the search once the problem limit is reached.
     pub fn hint<'a>(&self, name: &str, known: impl Iterator<Item = &'a str>) -> String {
         let near = if self.problems.len() < PROBLEMS_MAX { base::nearest(name, known) } else { None };
         near.map_or(String::new(), |near| format!("; is it {near}?"))
     }
 
-    /// Whether there is no use in looking on.
+    /// Whether the problem limit is exceeded, so that parsing can stop.
     pub fn is_full(&self) -> bool {
         self.problems.len() > PROBLEMS_MAX
     }

@@ -1,63 +1,63 @@
-//! What the node's replicator is asked for: the calls of drbdadm and drbdsetup as types, which both ends of the control socket share.
+//! Requests to the node's replicator: the drbdadm and drbdsetup commands as types, shared by both ends of the control socket.
 
 use serde::{Deserialize, Serialize};
 
 use crate::model::{Address, MetaDisk};
 use crate::options::{DiskOptions, NetOptions, ResourceOptions};
 
-/// The operation of the control socket, whose body is a [`Request`] and whose answer is an [`Answer`].
+/// The control socket operation that takes a [`Request`] and returns an [`Answer`].
 pub const OPERATION: &str = "replicator.request";
 
-/// What came of it.
+/// The reply to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
-    /// The exit code that drbdsetup has for it; 0 is success.
+    /// The exit code of drbdsetup; 0 is success.
     pub code: u8,
-    /// What it prints.
+    /// The normal output.
     pub said: String,
-    /// What it complains of.
+    /// The error output.
     pub complaint: String,
-    /// The node does not have the device that was asked for: its disk may be worked on without it.
+    /// The node does not have the requested device, so tools may access its disk directly.
     pub absent: bool,
 }
 
-/// Options that change; all others stay as they are.
+/// Option changes. Unlisted options keep their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changes {
-    /// All others go back to their defaults.
+    /// Reset unlisted options to their defaults.
     pub set_defaults: bool,
     /// Names and values as in the file; see [`crate::options`].
     pub settings: Vec<(String, String)>,
 }
 
-/// A call. Devices go by their minor numbers.
+/// A request to the replicator. Devices are identified by minor number.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", rename_all_fields = "kebab-case")]
 pub enum Request {
-    /// Makes a resource.
+    /// Creates a resource.
     NewResource {
         /// Its name.
         resource: String,
         /// Its options.
         options: ResourceOptions,
     },
-    /// Changes its options.
+    /// Changes a resource's options.
     ResourceOptions {
         /// Its name.
         resource: String,
         /// What changes.
         changes: Changes,
     },
-    /// Makes a device.
+    /// Creates a device.
     NewMinor {
         /// The resource that it belongs to.
         resource: String,
-        /// Its number.
+        /// Its minor number.
         minor: u32,
-        /// The volume that it is.
+        /// Its volume number.
         volume: u16,
     },
-    /// Gives a device its disk.
+    /// Attaches a backing disk to a device.
     Attach {
         /// The device.
         minor: u32,
@@ -75,142 +75,142 @@ pub enum Request {
         /// What changes.
         changes: Changes,
     },
-    /// Takes a device its disk.
+    /// Detaches a device's backing disk.
     Detach {
         /// The device.
         minor: u32,
-        /// Without waiting for what is under way.
+        /// Do not wait for requests in flight.
         force: bool,
     },
     /// Connects a resource to its peer.
     Connect {
         /// Its name.
         resource: String,
-        /// Where it listens.
+        /// The local address.
         local: Address,
-        /// Where the peer does.
+        /// The peer's address.
         peer: Address,
         /// Its options.
         options: NetOptions,
-        /// After a split brain this side follows.
+        /// After a split brain, discard this node's changes.
         discard_my_data: bool,
-        /// Only says what would happen to the data.
+        /// Only report what would happen to the data.
         tentative: bool,
     },
     /// Changes the options of a connection.
     NetOptions {
-        /// Where it listens.
+        /// The local address.
         local: Address,
-        /// Where the peer does.
+        /// The peer's address.
         peer: Address,
         /// What changes.
         changes: Changes,
     },
-    /// Ends a connection.
+    /// Closes a connection.
     Disconnect {
-        /// Where it listens.
+        /// The local address.
         local: Address,
-        /// Where the peer does.
+        /// The peer's address.
         peer: Address,
-        /// Without asking the peer.
+        /// Do not ask the peer for consent.
         force: bool,
     },
-    /// Ends a resource with its devices and connection.
+    /// Shuts down a resource with its devices and connection.
     Down {
         /// Its name.
         resource: String,
     },
-    /// Takes a device away that has no disk.
+    /// Deletes a diskless device.
     DelMinor {
-        /// Its number.
+        /// Its minor number.
         minor: u32,
     },
-    /// Takes a resource away that has no devices.
+    /// Deletes a resource that has no devices.
     DelResource {
         /// Its name.
         resource: String,
     },
-    /// Says how resources are.
+    /// Reports the status of resources.
     Status {
-        /// One of them, or all.
+        /// One resource, or `None` for all.
         resource: Option<String>,
     },
-    /// Something that concerns one device.
+    /// Acts on one device.
     Device {
-        /// Its number.
+        /// Its minor number.
         minor: u32,
-        /// What is done with it.
+        /// The action.
         action: Action,
     },
 }
 
-/// What is done with a device.
+/// An action on a device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", rename_all_fields = "kebab-case")]
 pub enum Action {
-    /// Makes it primary.
+    /// Promotes the device.
     Primary {
-        /// Also where its data is not up to date.
+        /// Promote even if its data is not up to date.
         force: bool,
     },
-    /// Makes it secondary.
+    /// Demotes the device.
     Secondary,
     /// Copies all data from the peer.
     Invalidate,
     /// Copies all data to the peer.
     InvalidateRemote,
-    /// Says that its data is outdated.
+    /// Marks the local data as Outdated.
     Outdate,
-    /// Uses what its disks have grown by.
+    /// Resizes the device after its disks have grown.
     Resize {
-        /// How much is used; 0 is all that both have.
+        /// The size to use; 0 means the largest size that both disks allow.
         size_sectors: u64,
-        /// The peer has grown, too, and cannot be asked.
+        /// Assume that the unreachable peer's disk has also grown.
         assume_peer_has_space: bool,
-        /// What is new is equal on both sides.
+        /// Assume that the added space is identical on both nodes.
         assume_clean: bool,
     },
-    /// Finds out whether its disk has grown while it was detached.
+    /// Checks whether the disk grew while it was detached.
     CheckResize,
     /// Compares both disks.
     Verify {
-        /// From there.
+        /// The sector at which to start.
         start_sector: u64,
-        /// Up to there; 0 is the end.
+        /// The sector at which to stop; 0 means the end.
         stop_sector: u64,
     },
-    /// Stops a resync for a while.
+    /// Pauses a resync.
     PauseSync,
-    /// Goes on with it.
+    /// Resumes a paused resync.
     ResumeSync,
-    /// Keeps all requests waiting.
+    /// Suspends all I/O.
     SuspendIo,
-    /// Goes on with them.
+    /// Resumes suspended I/O.
     ResumeIo,
-    /// Begins a new generation of its data.
+    /// Starts a new data generation.
     NewCurrentUuid {
-        /// Both disks are known to be equal.
+        /// Clear the bitmap, because both disks are known to be identical.
         clear_bitmap: bool,
     },
     /// Waits for the peer.
     WaitConnect {
-        /// How long; 0 is for ever.
+        /// The timeout; 0 means no limit.
         timeout_seconds: u32,
-        /// The same where the peer was away before the restart.
+        /// The timeout if the peer was already absent before the restart.
         degraded_timeout_seconds: u32,
-        /// The same where the peer's data is outdated.
+        /// The timeout if the peer's data is outdated.
         outdated_timeout_seconds: u32,
     },
-    /// Its role and the peer's.
+    /// Reports both roles.
     Role,
-    /// Its connection's state.
+    /// Reports the connection state.
     ConnectionState,
-    /// Its disk's state and the peer's.
+    /// Reports both disk states.
     DiskState,
-    /// The generations of its data, for people.
+    /// Reports the generation identifiers, with explanations.
     ShowGi,
-    /// The same in one line.
+    /// Reports the generation identifiers on one line.
     GetGi,
-    /// All of its state, for shells to evaluate.
+    /// Reports the full state for a shell to evaluate.
     ShStatus,
 }

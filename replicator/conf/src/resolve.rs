@@ -1,9 +1,9 @@
-//! The options that count: what a volume, a resource and `common` say, one after the other.
+//! Computes effective options. A volume overrides its resource, which overrides `common`.
 
 use crate::model::{Configuration, Host, Identity, Resource, Setting, Settings, Volume};
 use crate::options::{DiskOptions, NetOptions, ResourceOptions, Section, StartupOptions};
 
-/// Takes what `own` does not say, in DRBD's order: each goes before all others.
+/// Inherits the options that `own` does not set. As in DRBD, each inherited option is prepended.
 pub(crate) fn inherit(own: &mut Settings, from: &[Setting]) {
     let mut all: Vec<&Setting> = Vec::new();
     for setting in from {
@@ -18,12 +18,12 @@ pub(crate) fn inherit(own: &mut Settings, from: &[Setting]) {
 }
 
 impl Configuration {
-    /// A resource.
+    /// Looks up a resource by name.
     pub fn resource(&self, name: &str) -> Option<&Resource> {
         self.resources.iter().find(|resource| resource.name == name)
     }
 
-    /// The options of a section that count for a resource. Where one is there twice, the last one counts.
+    /// A resource's effective options in one section. If an option appears twice, the last one applies.
     pub fn settings(&self, resource: &Resource, section: Section) -> Settings {
         let mut settings = resource.sections.of(section).clone();
         if let Some(common) = &self.common {
@@ -32,7 +32,7 @@ impl Configuration {
         settings
     }
 
-    /// The same for `net`, as the node `me` sees it: `discard-node-NAME` is this node or its peer there.
+    /// The effective `net` options on the host `me`. `discard-node-NAME` becomes `discard-local` or `discard-remote`.
     pub fn net_settings(&self, resource: &Resource, me: &Host) -> Settings {
         let mut settings = self.settings(resource, Section::Net);
         for setting in &mut settings {
@@ -44,7 +44,8 @@ impl Configuration {
         settings
     }
 
-    /// The same for a volume's `disk`; the volume that it waits for is a minor number of the node that `me` is in a resource.
+    /// A volume's effective `disk` options. `resync-after` is resolved to a minor number, using `me` to find this host in a
+    /// resource.
     pub fn disk_settings(
         &self,
         resource: &Resource,
@@ -73,7 +74,7 @@ impl Configuration {
         Some(volume.device.minor)
     }
 
-    /// The resource, and the volume's number where there is one, that `RESOURCE` or `RESOURCE/VOLUME` names.
+    /// Resolves `RESOURCE` or `RESOURCE/VOLUME` to the resource and, if given, the volume number.
     pub fn volume_name(&self, name: &str) -> Option<(&Resource, Option<u16>)> {
         if let Some(resource) = self.resource(name) {
             return Some((resource, None));
@@ -122,7 +123,7 @@ impl Configuration {
     }
 }
 
-/// All values were right when they were read.
+/// Ignores errors, because all values were validated during parsing.
 fn apply<E>(settings: &[Setting], mut set: impl FnMut(&str, &str) -> Result<(), E>) {
     for setting in settings {
         let _ = set(setting.option.name, &setting.value);

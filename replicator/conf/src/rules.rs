@@ -1,4 +1,4 @@
-//! What contradicts itself: things that two have and only one can, and options that never work together.
+//! Consistency checks: duplicate use of exclusive items, and incompatible options.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use crate::model::{Configuration, Host, Identity, MetaDisk, Resource, Setting};
 use crate::options::{Protocol, Section};
 use crate::problem::{Findings, Place};
 
-/// What a host is called in messages.
+/// A host's name in messages.
 pub(crate) fn host_name(host: &Host) -> String {
     match &host.identity {
         Identity::Names(names) => names.join(" "),
@@ -33,7 +33,7 @@ pub(crate) fn check(configuration: &Configuration, findings: &mut Findings) {
     resync_after(configuration, findings);
 }
 
-/// What only one can have, and who has it.
+/// Exclusive items and their owners.
 #[derive(Default)]
 struct Taken<'c>(BTreeMap<(String, String), Owner<'c>>);
 
@@ -41,7 +41,7 @@ struct Taken<'c>(BTreeMap<(String, String), Owner<'c>>);
 struct Owner<'c> {
     resource: &'c str,
     place: &'c Place,
-    /// Others may have their parts of it.
+    /// Other owners may use other parts of the item.
     shares: bool,
 }
 
@@ -86,7 +86,7 @@ impl<'c> Taken<'c> {
                 self.volumes(name, host, by, findings);
             }
             let address = &host.address;
-            // Behind a proxy, all talk to their own machine.
+            // With a proxy, every resource uses the loopback address.
             if !address.ip.starts_with("127.") && address.ip != "::1" {
                 self.take("", format!("the address {address}"), by, findings);
             }
@@ -142,7 +142,7 @@ fn names_of(resource: &Resource) -> Vec<&str> {
     names.map(String::as_str).collect()
 }
 
-/// The setting of `net` that counts.
+/// The effective value of a `net` option.
 fn last(configuration: &Configuration, resource: &Resource, name: &str) -> Option<Setting> {
     configuration.settings(resource, Section::Net).into_iter().rfind(|setting| setting.option.name == name)
 }
@@ -177,7 +177,7 @@ fn net(configuration: &Configuration, resource: &Resource, findings: &mut Findin
     }
 }
 
-/// Whoever a resource waits for is there, and who waits for whom has an end.
+/// Checks that `resync-after` names existing volumes and forms no cycle.
 fn resync_after(configuration: &Configuration, findings: &mut Findings) {
     let resources = configuration.resources.iter().map(|resource| (resource.name.as_str(), resource));
     let resources: BTreeMap<&str, &Resource> = resources.collect();
@@ -218,7 +218,7 @@ fn resync_after(configuration: &Configuration, findings: &mut Findings) {
             }
         }
     }
-    // Resources from which all ways are known.
+    // Resources whose dependency chains have been checked.
     let mut done: BTreeSet<&str> = BTreeSet::new();
     for start in waits.keys() {
         let mut way: BTreeSet<&str> = BTreeSet::new();

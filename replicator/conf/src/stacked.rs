@@ -1,4 +1,4 @@
-//! Resources that stand on the devices of others.
+//! Resources that are stacked on the devices of other resources.
 
 use std::collections::BTreeMap;
 
@@ -6,15 +6,15 @@ use crate::model::{Configuration, Host, Identity, MetaDisk, Resource, Volume};
 use crate::problem::Findings;
 use crate::rules::host_name;
 
-/// What is known of a resource below.
+/// The relevant properties of a lower resource.
 struct Lower {
     names: Vec<String>,
     explicit: bool,
     devices: BTreeMap<u16, String>,
 }
 
-/// Gives each stacked volume the device below it, as the node `node` has it: none where it has nothing of that resource. Without a
-/// node it is the first host's.
+/// Sets each stacked volume's disk to the lower device on `node`, or to an empty path if `node` is not a host of the lower
+/// resource. If `node` is empty, uses the first host's device.
 pub(crate) fn settle(configuration: &mut Configuration, node: &str, mut findings: Option<&mut Findings>) {
     let mut lowers = BTreeMap::new();
     for host in configuration.resources.iter().flat_map(|resource| &resource.hosts) {

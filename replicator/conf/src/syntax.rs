@@ -1,14 +1,14 @@
-//! The statements of a file: words, and what stands in braces behind them.
+//! Splits a file into statements: words, optionally followed by a block in braces.
 
 use std::sync::Arc;
 
 use crate::grammar::{self, Token};
 use crate::problem::{Findings, Place, shown};
 
-/// Braces within braces.
+/// Maximum nesting depth of blocks.
 const DEPTH_MAX: usize = 8;
 
-/// A word with its place.
+/// A word with its line number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Word {
     pub text: String,
@@ -26,7 +26,7 @@ pub(crate) enum Shape {
 }
 
 impl Word {
-    /// Whether it is this mark.
+    /// Whether the word is the given punctuation mark.
     pub fn is_mark(&self, mark: &str) -> bool {
         self.kind == Shape::Mark && self.text == mark
     }
@@ -35,7 +35,7 @@ impl Word {
 /// `word...;` or `word... { ... }`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Statement {
-    /// One at least.
+    /// Never empty.
     pub words: Vec<Word>,
     pub block: Option<Vec<Statement>>,
 }
@@ -46,12 +46,12 @@ impl Statement {
         self.words.first().map_or("", |word| &word.text)
     }
 
-    /// The words behind it.
+    /// The words after the first.
     pub fn rest(&self) -> &[Word] {
         self.words.get(1..).unwrap_or_default()
     }
 
-    /// Where it begins.
+    /// The line on which it starts.
     pub fn line(&self) -> u32 {
         self.words.first().map_or(0, |word| word.line)
     }
@@ -63,11 +63,11 @@ struct Frame {
     inside: Vec<Statement>,
 }
 
-/// Reads the text of a file. What is wrong is left out and told.
+/// Parses the text of a file. Invalid parts are reported and omitted.
 pub(crate) fn statements(text: &str, file: &Arc<str>, findings: &mut Findings) -> Vec<Statement> {
     let mut reader =
         Reader { file, findings, line: 1, open: Vec::new(), words: Vec::new(), done: Vec::new() };
-    // As some editors put it at the beginning of UTF-8.
+    // Some editors start UTF-8 files with a byte order mark.
     reader.read(text.strip_prefix('\u{feff}').unwrap_or(text));
     reader.finish()
 }
@@ -104,7 +104,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Counts the lines between two places of the text.
+    /// Advances the line number over the text between `from` and `to`.
     fn pass<'t>(&mut self, from: &str, to: &'t str) -> &'t str {
         let passed = from.get(..from.len() - to.len()).unwrap_or_default();
         let lines = passed.bytes().filter(|b| *b == b'\n').count();
@@ -179,7 +179,7 @@ impl Reader<'_> {
         let Some(Frame { words, inside }) = self.open.pop() else {
             return self.problem("there is no block that this } could end");
         };
-        // What is deeper than anything has a meaning is not kept, so that it needs no deep recursion later.
+        // Drop blocks nested deeper than any valid syntax, to avoid deep recursion later.
         let block = if self.open.len() < DEPTH_MAX { inside } else { Vec::new() };
         if words.iter().any(|word| !word.text.is_empty()) {
             self.inside().push(Statement { words, block: Some(block) });
@@ -201,7 +201,7 @@ impl Reader<'_> {
             let message = format!("the block {name} has no }} at its end");
             self.problem_at(line, message);
         }
-        // What was read of them is looked at all the same.
+        // Keep the contents of unclosed blocks, so that they are still checked.
         while let Some(Frame { words, inside }) = self.open.pop() {
             if self.open.len() < DEPTH_MAX && !words.is_empty() {
                 self.inside().push(Statement { words, block: Some(inside) });

@@ -1,4 +1,4 @@
-//! A configuration as `drbdadm dump-xml` prints it, letter by letter.
+//! Prints a configuration exactly as `drbdadm dump-xml` does.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write};
@@ -8,14 +8,14 @@ use crate::model::{
 };
 use crate::options::Section;
 
-/// One resource.
+/// Prints one resource.
 pub fn dump_resource_xml(resource: &Resource) -> String {
     let mut out = Xml::default();
     out.resource(resource);
     out.text
 }
 
-/// The whole file.
+/// Prints the whole configuration.
 pub fn dump_xml(configuration: &Configuration) -> String {
     let mut out = Xml::default();
     out.element(format_args!("config file=\"{}\"", escaped(&configuration.file)), "config", |out| {

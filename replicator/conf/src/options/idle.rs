@@ -1,8 +1,8 @@
-//! Options that are read, checked and shown, and change nothing.
+//! Options that are parsed, validated and shown, but have no effect.
 
 use super::Spec;
 
-/// Their names, and why.
+/// The option names, each group with the reason.
 pub const IDLE: &[(&[&str], &str)] = &[
     (
         &["max-epoch-size", "max-buffers", "unplug-watermark", "max-bio-bvecs", "cpu-mask"],
@@ -23,7 +23,7 @@ pub const IDLE: &[(&[&str], &str)] = &[
     (&["read-balancing"], "a node reads from its own disk"),
 ];
 
-/// Why an option changes nothing, if it does not.
+/// Why an option has no effect, or `None` if it has one.
 pub fn idle(option: &Spec) -> Option<&'static str> {
     IDLE.iter().find(|(names, _)| names.contains(&option.name)).map(|(_, why)| *why)
 }

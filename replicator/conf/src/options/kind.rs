@@ -1,20 +1,20 @@
-//! What an option's value may be, and how it is read.
+//! Option value types and their parsing.
 
 use std::fmt;
 
-/// What a number counts where no unit is written behind it.
+/// The unit of a number that has no suffix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unit {
-    /// Itself, with its name where it has one.
+    /// A plain count, with the unit's name if it has one.
     One(&'static str),
-    /// KiB in a second.
+    /// KiB per second.
     KibPerSecond,
     /// Sectors of 512 bytes.
     Sectors,
 }
 
 impl Unit {
-    /// Bytes, or things, in one.
+    /// Bytes (or items) per unit.
     fn size(self) -> u64 {
         match self {
             Unit::One(_) => 1,
@@ -23,7 +23,7 @@ impl Unit {
         }
     }
 
-    /// For people.
+    /// The name to display.
     pub fn name(self) -> &'static str {
         match self {
             Unit::One(name) => name,
@@ -33,34 +33,34 @@ impl Unit {
     }
 }
 
-/// What a value may be.
+/// The type of an option's value.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Kind {
-    /// `yes`, `no`, or nothing, which is `yes`.
+    /// A boolean: `yes`, `no`, or no value, which means `yes`.
     Switch {
-        /// Where it is not there.
+        /// The value if the option is not set.
         default: bool,
     },
-    /// A whole number; k, M, G and s (sectors) may stand behind it.
+    /// An integer, optionally with the suffix k, M, G or s (sectors).
     Number {
-        /// The smallest one.
+        /// The minimum.
         min: u64,
-        /// The largest one.
+        /// The maximum.
         max: u64,
-        /// Where it is not there.
+        /// The value if the option is not set.
         default: u64,
-        /// What it counts.
+        /// The unit.
         unit: Unit,
     },
     /// One of these words; the first is the default.
     Choice(&'static [&'static str]),
-    /// Any text of at most so many bytes.
+    /// A string of at most this many bytes.
     Text(usize),
     /// Another volume, `RESOURCE` or `RESOURCE/VOLUME`.
     Volume,
 }
 
-/// A value that was read.
+/// A parsed value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Value<'t> {
     Switch(bool),
@@ -68,13 +68,13 @@ pub(crate) enum Value<'t> {
     Text(&'t str),
 }
 
-/// Why a value is none: what it is, and what would be right.
+/// An invalid value. The message gives the value and what was expected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct WrongValue(pub(crate) String);
 
 impl Kind {
-    /// Reads `text`.
+    /// Parses `text`.
     pub(crate) fn read(self, text: &str) -> Result<Value<'_>, WrongValue> {
         let wrong = || WrongValue(format!("{}; {self} is right", crate::problem::shown(text)));
         match self {
@@ -102,15 +102,15 @@ impl Kind {
         }
     }
 
-    /// Whether `text` is such a value.
+    /// Checks that `text` is a valid value of this type.
     ///
     /// # Errors
-    /// Says what it is, and what would be right.
+    /// The error gives the value and what was expected.
     pub fn check(self, text: &str) -> Result<(), WrongValue> {
         self.read(text).map(drop)
     }
 
-    /// What counts where the option is not there.
+    /// The value if the option is not set.
     pub(crate) fn default(self) -> Value<'static> {
         match self {
             Kind::Switch { default } => Value::Switch(default),
@@ -121,7 +121,7 @@ impl Kind {
     }
 }
 
-/// What would be right.
+/// Describes the valid values.
 impl fmt::Display for Kind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -148,7 +148,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// Digits with k, M, G or s behind them, as a number of `unit`. Without one of these it is one already.
+/// Parses digits with the suffix k, M, G or s and converts them to `unit`. A number without a suffix is already in `unit`.
 pub fn number(text: &str, unit: Unit) -> Option<u64> {
     let (digits, factor) = match text.char_indices().last()? {
         (at, 's') => (text.get(..at)?, 512),

@@ -1,15 +1,16 @@
-//! Words that DRBD 9 brought: files of it are told from misspelt ones, and what means nothing for two nodes is read over.
+//! Keywords that DRBD 9 introduced. They distinguish a DRBD 9 file from a misspelling. Those that are irrelevant to two nodes are
+//! ignored.
 
 use super::Section;
 
-/// A word of DRBD 9.
+/// A DRBD 9 keyword.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Later {
-    /// The word.
+    /// The keyword.
     pub word: &'static str,
-    /// Why it may be ignored: it means nothing between two nodes of 8.4.
+    /// Why the keyword can be ignored, if it is irrelevant to two 8.4 nodes.
     pub ignored: Option<&'static str>,
-    /// What does the same in 8.4.
+    /// The equivalent in 8.4.
     pub instead: &'static str,
 }
 
@@ -25,7 +26,7 @@ const PAIR: &str = "address in both on sections says the same";
 const TWO_NODES: &str = "two nodes need no number";
 const NO_TWOPC: &str = "there is no vote of more than two nodes that it could tune";
 
-/// In a resource, a host or a file.
+/// Keywords in a resource, in a host section or at the top level.
 const BLOCKS: &[Later] = &[
     refused("connection", PAIR),
     refused("connection-mesh", PAIR),
@@ -76,7 +77,7 @@ const HANDLERS: &[Later] = &[
     ignored("disconnected", "nothing calls it"),
 ];
 
-/// What DRBD 9 means by `word` in `section`, or outside of all sections.
+/// Looks up `word` among the DRBD 9 keywords of `section`, or among those outside option sections.
 pub fn later(section: Option<Section>, word: &str) -> Option<Later> {
     let words = match section {
         None => BLOCKS,

@@ -1,5 +1,5 @@
-//! The options of drbd.conf: one table of names, kinds, ranges, defaults and units ([`table`]), from which reading, checking, help
-//! and the typed options follow.
+//! The options of drbd.conf. One table ([`table`]) of names, types, ranges, defaults and units drives parsing, validation, help
+//! and the typed options.
 
 mod idle;
 mod kind;
@@ -11,7 +11,7 @@ pub use kind::{Kind, Unit, WrongValue, number};
 pub use later::{Later, later};
 pub use table::*;
 
-/// What a section is about, as it is called in the file.
+/// An option section of drbd.conf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Section {
     /// `options`: the resource itself.
@@ -29,11 +29,11 @@ pub enum Section {
 }
 
 impl Section {
-    /// In the order in which drbdadm prints them.
+    /// All sections, in the order in which drbdadm prints them.
     pub const ALL: [Section; 6] =
         [Section::Options, Section::Net, Section::Disk, Section::Startup, Section::Proxy, Section::Handlers];
 
-    /// Its word in the file.
+    /// The keyword in drbd.conf.
     pub fn name(self) -> &'static str {
         match self {
             Section::Options => "options",
@@ -57,7 +57,7 @@ impl Section {
         }
     }
 
-    /// The option of that name, or of one that it had once.
+    /// Looks up an option by its current or former name.
     pub fn option(self, name: &str) -> Option<&'static Spec> {
         let name = OLD_NAMES.iter().find(|(s, old, _)| *s == self && *old == name).map_or(name, |o| o.2);
         let gone = GONE.iter().filter(|gone| gone.section == self);
@@ -65,33 +65,33 @@ impl Section {
     }
 }
 
-/// An option.
+/// The definition of an option.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Spec {
-    /// As it is called in the file.
+    /// Its name in drbd.conf.
     pub name: &'static str,
-    /// Where it stands.
+    /// The section that it belongs to.
     pub section: Section,
-    /// What its value is.
+    /// The type of its value.
     pub kind: Kind,
-    /// The first release whose manual has it; `8.3` stands for that and all before.
+    /// The first release whose manual lists it; `8.3` means 8.3 or earlier.
     pub since: &'static str,
-    /// What it is for.
+    /// Its description.
     pub about: &'static str,
 }
 
-/// Where a word of the old `syncer` section belongs now.
+/// The current option for a keyword of the old `syncer` section.
 pub fn of_syncer(word: &str) -> Option<&'static Spec> {
     let (_, section, name) = SYNCER.iter().find(|(old, ..)| *old == word)?;
     section.option(name)
 }
 
-/// The words of the old `syncer` section.
+/// The keywords of the old `syncer` section.
 pub(crate) fn syncer_words() -> Vec<&'static str> {
     SYNCER.iter().map(|(word, ..)| *word).collect()
 }
 
-/// A switch that is put off by `no-` before its name.
+/// The boolean option that `word` disables with a `no-` prefix.
 pub fn negated(section: Section, word: &str) -> Option<&'static Spec> {
     let name = word.strip_prefix("no-").filter(|name| NEGATED.contains(name))?;
     section.option(name)

@@ -1,4 +1,4 @@
-//! The table. Ranges, defaults and units are those that `drbdsetup xml-help` of 8.4 prints.
+//! The option table. Ranges, defaults and units match the output of `drbdsetup xml-help` in DRBD 8.4.
 
 use std::collections::BTreeSet;
 
@@ -8,24 +8,24 @@ use super::kind::{Kind, Unit, Value, WrongValue};
 use super::{Section, Spec};
 use crate::request::Changes;
 
-/// Bytes of a shared secret, and of an algorithm's name.
+/// Maximum length of a shared secret or an algorithm name.
 pub const SECRET_BYTES_MAX: usize = 64;
-/// Bytes of a mask of processors.
+/// Maximum length of a CPU mask.
 const MASK_BYTES_MAX: usize = 512;
-/// Bytes of a handler's command line.
+/// Maximum length of a handler's command line.
 pub const COMMAND_BYTES_MAX: usize = 4096;
 /// The largest minor number.
 pub const MINOR_MAX: u32 = 0xf_ffff;
-/// Bytes that a disk has at most, in sectors.
+/// Maximum disk size.
 const DISK_SECTORS_MAX: u64 = 1 << 41;
 
 /// Options whose default in DRBD has no effect here unless the user sets it.
 const APPLIES_ONLY_IF_SET: [&str; 1] = ["c-max-rate"];
 
-/// What a field of typed options is made of.
+/// Converts between an option value and a field of the typed options.
 trait Field: Sized {
     fn of(value: Value<'_>) -> Self;
-    /// As the file would have it.
+    /// The value in drbd.conf syntax.
     fn text(&self) -> String;
 }
 
@@ -69,7 +69,7 @@ impl Field for String {
     }
 }
 
-/// A minor number; none for a volume that is not here.
+/// A minor number, or `None` if the volume does not exist on this host.
 impl Field for Option<u32> {
     fn of(value: Value<'_>) -> Self {
         if let Value::Text(text) = value { text.parse().ok() } else { None }
@@ -80,7 +80,7 @@ impl Field for Option<u32> {
     }
 }
 
-/// Words that an option chooses from; the first is the default.
+/// Defines enums for options that take one of several keywords. The first is the default.
 macro_rules! choices {
     ($($(#[$meta:meta])* $name:ident { $($(#[$doc:meta])* $variant:ident = $word:literal,)* })*) => { $(
         $(#[$meta])*
@@ -88,11 +88,11 @@ macro_rules! choices {
         pub enum $name { $($(#[$doc])* $variant,)* }
 
         impl $name {
-            /// The words, in the file's spelling.
+            /// The keywords, as spelled in drbd.conf.
             pub const WORDS: &'static [&'static str] = &[$($word,)*];
             const ALL: &'static [$name] = &[$($name::$variant,)*];
 
-            /// The word of this one.
+            /// The keyword of this variant.
             pub fn word(self) -> &'static str {
                 match self { $($name::$variant => $word,)* }
             }
@@ -112,116 +112,116 @@ macro_rules! choices {
 }
 
 choices! {
-    /// When a write is done.
+    /// When a write completes.
     Protocol {
-        /// With the acknowledgement of the peer's disk.
+        /// When the peer has acknowledged that the write is on its disk.
         C = "C",
-        /// Once it is on its way.
+        /// When the write has been sent.
         A = "A",
-        /// Once the peer has it in its memory.
+        /// When the write is in the peer's memory.
         B = "B",
     }
-    /// What follows an error of the disk.
+    /// The reaction to a disk error.
     OnIoError {
-        /// The disk is given up; the peer's is used.
+        /// Detach the disk and use the peer's.
         Detach = "detach",
-        /// Whoever wrote is told.
+        /// Report the error to the writer.
         PassOn = "pass_on",
         /// The handler `local-io-error` is called.
         CallLocalIoError = "call-local-io-error",
     }
-    /// What is done before a primary goes on alone.
+    /// What a primary does before it continues alone.
     Fencing {
         /// Nothing.
         DontCare = "dont-care",
         /// The handler `fence-peer` is called.
         ResourceOnly = "resource-only",
-        /// All requests wait until that handler was successful.
+        /// I/O is suspended until the `fence-peer` handler has succeeded.
         ResourceAndStonith = "resource-and-stonith",
     }
-    /// Whose disk is read.
+    /// Which disk serves reads.
     ReadBalancing {
-        /// The local one.
+        /// The local disk.
         PreferLocal = "prefer-local",
-        /// The peer's.
+        /// The peer's disk.
         PreferRemote = "prefer-remote",
-        /// Both in turn.
+        /// Both disks alternately.
         RoundRobin = "round-robin",
-        /// Whoever has less to do.
+        /// The disk with fewer pending requests.
         LeastPending = "least-pending",
-        /// The peer's while the local one is congested.
+        /// The peer's disk while the local disk is congested.
         WhenCongestedRemote = "when-congested-remote",
-        /// Each 32 KiB in turn.
+        /// Alternate every 32 KiB.
         Striping32K = "32K-striping",
-        /// Each 64 KiB in turn.
+        /// Alternate every 64 KiB.
         Striping64K = "64K-striping",
-        /// Each 128 KiB in turn.
+        /// Alternate every 128 KiB.
         Striping128K = "128K-striping",
-        /// Each 256 KiB in turn.
+        /// Alternate every 256 KiB.
         Striping256K = "256K-striping",
-        /// Each 512 KiB in turn.
+        /// Alternate every 512 KiB.
         Striping512K = "512K-striping",
-        /// Each MiB in turn.
+        /// Alternate every MiB.
         Striping1M = "1M-striping",
     }
-    /// Split brain, and nobody is primary.
+    /// Split-brain policy if neither node is primary.
     AfterSb0Pri {
-        /// Both stay alone.
+        /// Stay disconnected.
         Disconnect = "disconnect",
-        /// The one that became primary last loses its changes.
+        /// The node that became primary last loses its changes.
         DiscardYoungerPrimary = "discard-younger-primary",
-        /// The one that became primary first loses its changes.
+        /// The node that became primary first loses its changes.
         DiscardOlderPrimary = "discard-older-primary",
-        /// If one side changed nothing, it follows.
+        /// If one node changed nothing, it becomes the resync target.
         DiscardZeroChanges = "discard-zero-changes",
-        /// The one with fewer changes loses them.
+        /// The node with fewer changes loses them.
         DiscardLeastChanges = "discard-least-changes",
-        /// This node loses its changes; in the file it is `discard-node-NAME`.
+        /// This node loses its changes. drbd.conf writes this as `discard-node-NAME`.
         DiscardLocal = "discard-local",
         /// The peer loses its changes.
         DiscardRemote = "discard-remote",
     }
-    /// Split brain, and one side is primary.
+    /// Split-brain policy if one node is primary.
     AfterSb1Pri {
-        /// Both stay alone.
+        /// Stay disconnected.
         Disconnect = "disconnect",
-        /// The secondary follows if after-sb-0pri would say so, too.
+        /// The secondary loses its changes if after-sb-0pri would also choose it.
         Consensus = "consensus",
         /// The secondary loses its changes.
         DiscardSecondary = "discard-secondary",
-        /// What after-sb-0pri says; a primary that loses is told by `pri-lost-after-sb`.
+        /// Apply after-sb-0pri. If the primary loses, call the `pri-lost-after-sb` handler.
         CallPriLostAfterSb = "call-pri-lost-after-sb",
-        /// What after-sb-0pri says, under a running primary.
+        /// Apply after-sb-0pri, even if that changes the data of a running primary.
         ViolentlyAs0p = "violently-as0p",
     }
-    /// Split brain, and both are primary.
+    /// Split-brain policy if both nodes are primary.
     AfterSb2Pri {
-        /// Both stay alone.
+        /// Stay disconnected.
         Disconnect = "disconnect",
-        /// What after-sb-0pri says; who loses is told by `pri-lost-after-sb`.
+        /// Apply after-sb-0pri, and call the `pri-lost-after-sb` handler on the loser.
         CallPriLostAfterSb = "call-pri-lost-after-sb",
-        /// What after-sb-0pri says, under running primaries.
+        /// Apply after-sb-0pri, even though that changes the data of a running primary.
         ViolentlyAs0p = "violently-as0p",
     }
-    /// A primary would have to be resynced.
+    /// The policy if a primary would become the resync target.
     RrConflict {
-        /// It is not connected.
+        /// Stay disconnected.
         Disconnect = "disconnect",
         /// The handler `pri-lost` is called.
         CallPriLost = "call-pri-lost",
-        /// It is resynced.
+        /// Resync the primary anyway.
         Violently = "violently",
     }
-    /// The link takes less than is written.
+    /// The policy if writes arrive faster than the link can carry them.
     OnCongestion {
         /// Writes wait.
         Block = "block",
-        /// The peer is left behind, and resynced later.
+        /// The peer falls behind and is resynced later.
         PullAhead = "pull-ahead",
-        /// The connection ends.
+        /// The connection is closed.
         Disconnect = "disconnect",
     }
-    /// Neither disk can be reached.
+    /// The policy if neither disk is accessible.
     OnNoDataAccessible {
         /// Requests fail.
         IoError = "io-error",
@@ -230,7 +230,7 @@ choices! {
     }
 }
 
-/// Options of a section: the struct, and the lines of the table that it is made of.
+/// Defines a section's typed options struct and its rows of the table.
 macro_rules! options {
     ($($(#[$meta:meta])* $struct:ident in $section:ident {
         $($name:literal since $since:literal, $field:ident: $type:ty = $kind:expr, $about:literal;)*
@@ -246,12 +246,12 @@ macro_rules! options {
         }
 
         impl $struct {
-            /// Their lines of the table.
+            /// The table rows of these options.
             pub const OPTIONS: &'static [Spec] = &[$(
                 Spec { name: $name, section: Section::$section, kind: $kind, since: $since, about: $about },
             )*];
 
-            /// Sets the option `name`; one that is not of this section is left alone.
+            /// Sets the option `name`. Options of other sections are ignored.
             pub fn set(&mut self, name: &str, value: &str) -> Result<(), WrongValue> {
                 match name {
                     $($name => self.$field = Field::of($kind.read(value)?),)*
@@ -268,22 +268,22 @@ macro_rules! options {
                 Ok(())
             }
 
-            /// All options with their values, as the file would have them.
+            /// All options with their values in drbd.conf syntax.
             pub fn settings(&self) -> Vec<(&'static Spec, String)> {
                 Self::OPTIONS.iter().zip([$(self.$field.text(),)*]).collect()
             }
 
-            /// Options whose values are not those of `other`, with the values here.
+            /// The options that differ from `other`, with their values in `self`.
             pub fn beside(&self, other: &$struct) -> Vec<(&'static Spec, String)> {
                 let both = self.settings().into_iter().zip(other.settings());
                 let is_explicit = |spec: &Spec| [self, other].map(|of| of.explicit_defaults.contains(spec.name));
                 both.filter(|(own, other)| own.1 != other.1 || matches!(is_explicit(own.0), [a, b] if a != b)).map(|(own, _)| own).collect()
             }
 
-            /// Sets those of `changes`, all others to their defaults where it says so.
+            /// Applies `changes`, and resets all other options to their defaults if `changes` requests that.
             ///
             /// # Errors
-            /// Names a value that is none, and what would be right. Nothing is changed then.
+            /// The error gives the invalid value and what was expected. Nothing is changed in that case.
             pub fn apply(&mut self, changes: &Changes) -> Result<(), WrongValue> {
                 let mut new = if changes.set_defaults { $struct::default() } else { self.clone() };
                 changes.settings.iter().try_for_each(|(name, value)| new.set(name, value))?;
@@ -461,7 +461,7 @@ const fn proxy(name: &'static str) -> Spec {
     Spec { name, section: Section::Proxy, kind: Kind::Text(SECRET_BYTES_MAX), since: "8.3", about }
 }
 
-/// Programs that are called when something happened.
+/// Handlers: programs that run when an event occurs.
 pub const HANDLERS: &[Spec] = &[
     handler("pri-on-incon-degr", "8.3", "A primary without a peer lost its disk's consistency"),
     handler("pri-lost-after-sb", "8.3", "This primary loses its changes after a split brain"),
@@ -488,7 +488,7 @@ pub const PROXY: &[Spec] = &[
     proxy("ping-timeout"),
 ];
 
-/// Options that are read, and mean nothing any more.
+/// Obsolete options, which are accepted and ignored.
 pub(super) const GONE: &[Spec] = &[Spec {
     name: "use-bmbv",
     section: Section::Disk,
@@ -497,17 +497,17 @@ pub(super) const GONE: &[Spec] = &[Spec {
     about: "It has no effect since 8.4",
 }];
 
-/// Names that options had once.
+/// Former option names.
 pub(super) const OLD_NAMES: &[(Section, &str, &str)] = &[
     (Section::Disk, "rate", "resync-rate"),
     (Section::Disk, "after", "resync-after"),
     (Section::Handlers, "outdate-peer", "fence-peer"),
 ];
 
-/// Switches that `no-` before their name puts off.
+/// Boolean options that a `no-` prefix disables.
 pub(super) const NEGATED: &[&str] = &["disk-barrier", "disk-flushes", "disk-drain", "md-flushes", "tcp-cork"];
 
-/// The words of `syncer`, and what they are now.
+/// The keywords of `syncer`, with their current sections and names.
 pub(super) const SYNCER: &[(&str, Section, &str)] = &[
     ("rate", Section::Disk, "resync-rate"),
     ("after", Section::Disk, "resync-after"),

@@ -1,11 +1,11 @@
-//! The words of a statement, one after the other.
+//! A cursor over the words of a statement.
 
 use crate::model::{Address, Family};
 use crate::options::{Unit, number};
 use crate::problem::shown;
 use crate::syntax::{Shape, Statement, Word};
 
-/// What is wrong with a statement, and in which line.
+/// An error in a statement, with its line number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Wrong {
     pub line: u32,
@@ -14,7 +14,6 @@ pub(super) struct Wrong {
 
 pub(super) type Read<T> = Result<T, Wrong>;
 
-/// See the module.
 #[derive(Clone, Debug)]
 pub(super) struct Cursor<'s> {
     name: &'s str,
@@ -23,7 +22,7 @@ pub(super) struct Cursor<'s> {
 }
 
 impl<'s> Cursor<'s> {
-    /// Behind the first word, which says what the statement is.
+    /// Starts after the first word, which names the statement.
     pub fn new(statement: &'s Statement) -> Cursor<'s> {
         Cursor { name: statement.name(), last: statement.words.first(), rest: statement.rest() }
     }
@@ -43,7 +42,7 @@ impl<'s> Cursor<'s> {
         Some(first)
     }
 
-    /// The next word, which is `what`.
+    /// Consumes the next word. `what` describes it in error messages.
     pub fn text(&mut self, what: &str) -> Read<&'s str> {
         match self.peek() {
             Some(word) if matches!(word.kind, Shape::Plain | Shape::Quoted) => {
@@ -59,7 +58,7 @@ impl<'s> Cursor<'s> {
         }
     }
 
-    /// A whole number.
+    /// Consumes an integer.
     pub fn number(&mut self, what: &str, max: u32) -> Read<u32> {
         let at = self.clone();
         let text = self.text(what)?;
@@ -69,7 +68,7 @@ impl<'s> Cursor<'s> {
         })
     }
 
-    /// This word, where it comes next.
+    /// Consumes `word` if it is next.
     pub fn take(&mut self, word: &str) -> bool {
         let is = self.peek().is_some_and(|next| next.kind == Shape::Plain && next.text == word);
         if is {
@@ -78,7 +77,7 @@ impl<'s> Cursor<'s> {
         is
     }
 
-    /// This mark, which has to be there.
+    /// Consumes a required punctuation mark.
     pub fn mark(&mut self, mark: &str, what: &str) -> Read<()> {
         match self.peek() {
             Some(word) if word.is_mark(mark) => {
@@ -89,7 +88,7 @@ impl<'s> Cursor<'s> {
         }
     }
 
-    /// Nothing more may come.
+    /// Checks that no words remain.
     pub fn end(&self) -> Read<()> {
         let Some(more) = self.peek() else { return Ok(()) };
         let last = self.last.map_or("", |word| &word.text);

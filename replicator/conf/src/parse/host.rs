@@ -7,9 +7,9 @@ use crate::options::{MINOR_MAX, Section};
 use crate::problem::{Place, shown};
 use crate::syntax::Statement;
 
-/// The largest number of a part of a disk with metadata.
+/// Maximum slot index on a metadata disk.
 const INDEX_MAX: u32 = i32::MAX as u32;
-/// Names of one host section.
+/// Maximum number of names in one host section.
 const NAMES_MAX: usize = 64;
 
 const HOST: &[&str] = &[
@@ -24,7 +24,7 @@ const HOST: &[&str] = &[
 ];
 const VOLUME: &[&str] = &["device", "disk", "meta-disk", "flexible-meta-disk"];
 
-/// A host section as it stands in the file.
+/// A host section as written in the file.
 #[derive(Clone, Debug)]
 pub(super) struct HostDraft {
     pub identity: Identity,
@@ -35,12 +35,12 @@ pub(super) struct HostDraft {
     pub volumes: Vec<VolumeDraft>,
 }
 
-/// A volume as it stands in the file; what is not there may be inherited.
+/// A volume as written in the file. Missing parts may be inherited.
 #[derive(Clone, Debug)]
 pub(super) struct VolumeDraft {
     pub number: u16,
     pub place: Place,
-    /// In a `volume` section.
+    /// Defined in a `volume` section.
     pub explicit: bool,
     pub device: Option<Device>,
     pub disk: Option<String>,
@@ -114,7 +114,7 @@ impl Reader<'_, '_> {
         }
     }
 
-    /// `volume N { ... }`, or a statement of the volume that has no number.
+    /// Parses `volume N { ... }`, or a statement of the implicit, unnumbered volume.
     pub(super) fn volume_part(&mut self, statement: &Statement, volumes: &mut Vec<VolumeDraft>) -> Read<()> {
         let place = self.place(statement.line());
         let draft = |number, explicit| VolumeDraft {
@@ -262,7 +262,7 @@ fn device(words: &mut Cursor<'_>) -> Read<Device> {
     }
 }
 
-/// `internal`, or a disk, which may have a number behind it.
+/// Parses `internal`, or a disk with an optional index.
 fn meta_disk(words: &mut Cursor<'_>, may_have_index: bool) -> Read<MetaDisk> {
     let disk = path(words, "internal or a block device")?;
     if disk == "internal" {

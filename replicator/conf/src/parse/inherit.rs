@@ -1,4 +1,4 @@
-//! Volumes come down from a resource to its hosts, and everything has to be there then.
+//! Lets hosts inherit volumes from their resource, and checks that the result is complete.
 
 use super::host::{HostDraft, VolumeDraft};
 use super::resource::Draft;
@@ -59,7 +59,7 @@ fn name_of(identity: &Identity) -> String {
     }
 }
 
-/// Takes what `own` does not say.
+/// Inherits whatever `own` does not specify.
 fn fill(own: &mut VolumeDraft, from: &VolumeDraft) {
     own.device = own.device.take().or_else(|| from.device.clone());
     own.disk = own.disk.take().or_else(|| from.disk.clone());
@@ -84,7 +84,7 @@ fn whole(
     };
     need(device.is_none(), "device");
     if is_stacked {
-        // Its disk is the device below, which is looked for later.
+        // The backing disk is the lower device, which is resolved later.
         let (disk, meta_disk) = (String::new(), MetaDisk::Internal);
         return Some(Volume { number, disk_options, device: device?, disk, meta_disk });
     }
@@ -94,7 +94,7 @@ fn whole(
     Some(Volume { number, disk_options, device, disk: disk?, meta_disk: meta_disk? })
 }
 
-/// What is replicated is there on both sides.
+/// Checks that all hosts have the same volumes.
 fn same_volumes(resource: &str, hosts: &[Host], findings: &mut Findings) {
     let Some((first, others)) = hosts.split_first() else { return };
     let numbers = |host: &Host| host.volumes.iter().map(|volume| volume.number).collect::<Vec<_>>();

@@ -1,4 +1,4 @@
-//! From statements to what they say.
+//! Converts statements into a configuration.
 
 mod cursor;
 mod host;
@@ -17,43 +17,43 @@ use crate::problem::{Findings, Place, Problem, shown};
 use crate::syntax::{self, Statement};
 use crate::{rules, stacked};
 
-/// Bytes of a file that are read.
+/// Maximum size of one file.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
-/// Files of a configuration.
+/// Maximum number of files in a configuration.
 pub const FILES_MAX: usize = 4096;
-/// Resources of a configuration.
+/// Maximum number of resources in a configuration.
 pub const RESOURCES_MAX: usize = 8192;
-/// Bytes of all files together.
+/// Maximum total size of all files.
 const BYTES_MAX: usize = 16 << 20;
 
 /// A file's name and text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Source {
-    /// Its whole path: what is named in messages, and from where it includes others.
+    /// The full path. It appears in messages, and includes are resolved relative to it.
     pub name: String,
-    /// What is in it.
+    /// The contents.
     pub text: String,
 }
 
-/// Finds the files that an `include` means: its pattern, and the file in which it stands. They come in the order of their names;
-/// an error says why there are none.
+/// Resolves an `include`, given its pattern and the including file. Returns the files sorted by name, or the reason why there are
+/// none.
 pub type Include<'a> = dyn FnMut(&str, &str) -> Result<Vec<Source>, String> + 'a;
 
-/// A configuration that was read, and what in it has no effect.
+/// A parsed configuration and its warnings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Reading {
-    /// What it says.
+    /// The configuration.
     pub configuration: Configuration,
-    /// In the order of the files.
+    /// Warnings about statements that have no effect, in file order.
     pub warnings: Vec<Problem>,
 }
 
-/// Reads `main` and all that it includes. An error has all problems, in the order of the files.
+/// Parses `main` and its includes. The error lists all problems in file order.
 pub fn read(main: Source, include: &mut Include<'_>) -> Result<Reading, Vec<Problem>> {
     read_all(vec![main], include)
 }
 
-/// The same for several files that are one configuration; the first gives it its name.
+/// Parses several files as one configuration, which is named after the first.
 pub fn read_all(sources: Vec<Source>, include: &mut Include<'_>) -> Result<Reading, Vec<Problem>> {
     let file = sources.first().map(|main| main.name.clone()).unwrap_or_default();
     let mut reader = Reader {
@@ -87,17 +87,17 @@ pub fn read_all(sources: Vec<Source>, include: &mut Include<'_>) -> Result<Readi
 struct Reader<'r, 'i> {
     include: &'r mut Include<'i>,
     findings: Findings,
-    /// Files that were read, in their order: each is read once.
+    /// The files read so far, with their order. Each is read only once.
     names: BTreeMap<String, usize>,
     bytes: usize,
-    /// The one that is read now.
+    /// The current file.
     file: Arc<str>,
     global: Option<(Place, Global)>,
     common: Option<(Place, Sections)>,
     resources: Vec<Draft>,
 }
 
-/// Words that begin something outside of all blocks.
+/// Keywords allowed at the top level.
 const TOP: &[&str] = &["global", "common", "resource", "include", "skip"];
 
 impl Reader<'_, '_> {
@@ -272,7 +272,7 @@ impl Reader<'_, '_> {
     }
 }
 
-/// What stands in a statement's braces, which have to be there.
+/// The statements in a required block.
 fn block(statement: &Statement) -> Read<&[Statement]> {
     statement.block.as_deref().ok_or_else(|| Wrong {
         line: statement.line(),
@@ -280,7 +280,7 @@ fn block(statement: &Statement) -> Read<&[Statement]> {
     })
 }
 
-/// It has none.
+/// Checks that the statement has no block.
 fn no_block(statement: &Statement) -> Read<()> {
     if statement.block.is_none() {
         return Ok(());

@@ -8,10 +8,10 @@ use crate::options::{Later, Section, later};
 use crate::problem::{Place, shown};
 use crate::syntax::Statement;
 
-/// Bytes of a resource's name.
+/// Maximum length of a resource name.
 pub const NAME_BYTES_MAX: usize = 127;
 
-/// What stands in a resource.
+/// Keywords allowed in a resource.
 pub(super) const WORDS: &[&str] = &[
     "protocol",
     "on",
@@ -31,7 +31,7 @@ pub(super) const WORDS: &[&str] = &[
     "ignore-on",
 ];
 
-/// A resource whose hosts have not inherited yet.
+/// A resource before inheritance is applied to its hosts.
 #[derive(Clone, Debug)]
 pub(super) struct Draft {
     pub name: String,
@@ -73,7 +73,7 @@ impl Reader<'_, '_> {
         let mut seen: Vec<(&str, u32)> = Vec::new();
         for statement in inside {
             let name = statement.name();
-            // `disk PATH` and `disk { ... }` are two things.
+            // `disk PATH` and `disk { ... }` are different statements.
             let once =
                 matches!(name, "protocol" | "net" | "startup" | "handlers" | "syncer" | "options" | "proxy")
                     || (name == "disk" && statement.words.len() == 1);
@@ -144,7 +144,7 @@ impl Reader<'_, '_> {
         }
     }
 
-    /// A word that means nothing in `of`: told, or read over.
+    /// Handles a keyword that is invalid in `of`: returns an error, or warns and ignores it.
     pub(super) fn unknown_part(
         &mut self,
         name: &str,

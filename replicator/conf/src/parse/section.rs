@@ -1,4 +1,4 @@
-//! Sections of options: `net { ... }` and its like.
+//! Option sections, such as `net { ... }`.
 
 use super::cursor::{Cursor, Read, Wrong};
 use super::{Reader, block, no_block};
@@ -7,7 +7,7 @@ use crate::options::{Kind, Later, Section, Spec, later, negated, of_syncer};
 use crate::problem::shown;
 use crate::syntax::{Shape, Statement};
 
-/// Words of `startup` that are no plain options.
+/// Keywords of `startup` that are not ordinary options.
 const STARTUP: &[&str] = &["become-primary-on", "stacked-timeouts"];
 
 impl Reader<'_, '_> {
@@ -31,7 +31,7 @@ impl Reader<'_, '_> {
         }
     }
 
-    /// Reads the old section `syncer`, whose options stand in three others now.
+    /// Parses the old `syncer` section, whose options now belong to three other sections.
     pub(super) fn syncer(&mut self, inside: &[Statement], sections: &mut Sections) {
         for statement in inside {
             let read = match of_syncer(statement.name()) {
@@ -45,7 +45,7 @@ impl Reader<'_, '_> {
         }
     }
 
-    /// An option of `section`; none where it means nothing here, which is said.
+    /// Parses an option of `section`. Warns and returns `None` if the option is ignored.
     pub(super) fn option(&mut self, section: Section, statement: &Statement) -> Read<Option<Setting>> {
         let name = statement.name();
         if let Some(spec) = section.option(name) {
@@ -76,7 +76,7 @@ impl Reader<'_, '_> {
             kind => words.text(&kind.to_string())?,
         };
         words.end()?;
-        // `discard-node-NAME` is checked where the names are known.
+        // `discard-node-NAME` is checked later, when the host names are known.
         let names_node = option.name == "after-sb-0pri" && value.starts_with("discard-node-");
         if !names_node {
             let wrong =
@@ -124,7 +124,7 @@ fn become_primary_on(statement: &Statement, sections: &mut Sections) -> Read<()>
     Ok(())
 }
 
-/// A line of `plugin`, which nobody here understands.
+/// Parses a `plugin` line without interpreting it.
 fn plugin(statement: &Statement) -> Read<String> {
     let words = Cursor::new(statement);
     no_block(statement)?;
