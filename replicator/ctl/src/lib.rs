@@ -1,6 +1,7 @@
-//! The commands of DRBD: `drbdadm`, `drbdsetup` and `drbdmeta`, with the options, texts and exit codes of 8.4.
+//! DRBD's commands `drbdadm`, `drbdsetup` and `drbdmeta`, with the options, output and exit codes of 8.4.
 //!
-//! Each is a function from its arguments (the first is the name it was called by) to its exit code; the one binary calls it.
+//! Each is a function that takes its arguments, starting with the program name, and returns an exit code. The multi-call binary
+//! invokes it.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod agent;
@@ -11,7 +12,7 @@ mod node;
 mod replica;
 mod wait;
 
-/// How the node asks `drbdadm` for a handler.
+/// The conventions by which the node runs a handler through `drbdadm`.
 pub mod handler {
     pub use crate::drbdadm::handler::{ASKS, NOT_RUN};
 }
@@ -27,24 +28,24 @@ use base::Root;
 use replicator_conf::Address;
 use tool::Terminal;
 
-/// The names that drbd.conf has for the host of a resource that listens at `address`, and those of its other hosts; none where the files
-/// do not tell.
+/// Returns the drbd.conf names of the resource's host that listens on `address`, and those of its other hosts. A list is empty if
+/// the configuration does not provide the names.
 pub fn host_names(root: &Root, resource: &str, address: &Address) -> [Vec<String>; 2] {
     drbdadm::host_names(root, resource, address)
 }
 
-/// The disks that drbd.conf names for this machine; none where there is no such file.
+/// The backing disks that drbd.conf lists for this host. Empty if there is no drbd.conf.
 ///
 /// # Errors
-/// It cannot be read, or has a problem.
+/// The file is unreadable or invalid.
 pub fn own_disks(root: &Root) -> Result<Vec<String>, String> {
     drbdadm::own_disks(root)
 }
 
-/// Remembers how large the disk of a device is, so that its metadata are found after it has grown: `drbdmeta ... check-resize`.
+/// Records the size of a device's disk, so that `drbdmeta ... check-resize` can find the metadata after the disk grows.
 ///
 /// # Errors
-/// If that cannot be written.
+/// The record cannot be written.
 pub fn remember_size(root: &Root, minor: u32, disk: &str, bytes: u64) -> std::io::Result<()> {
     drbdmeta::Minor::from(minor).keep(root, disk, bytes)
 }

@@ -1,4 +1,4 @@
-//! Questions to the node's replicator, with the exit codes of drbdsetup.
+//! Requests to the node's replicator, with the exit codes of drbdsetup.
 
 use std::time::Duration;
 
@@ -9,17 +9,17 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tool::{QUICK, SLOW, Stop, Terminal};
 
-/// Whatever has no code of its own.
+/// The exit code for errors that have no specific code.
 pub const OTHER: i32 = 20;
 
-/// Why a call came to nothing.
+/// Why a request failed.
 #[derive(Debug)]
 pub struct Refused {
-    /// The exit code, and what is to be said.
+    /// The exit code and the message.
     pub stop: Stop,
-    /// The words are the node's, as drbdsetup prints them: nothing stands before them.
+    /// The message comes from the node, and is printed without a prefix as drbdsetup does.
     pub by_node: bool,
-    /// The node does not have the disk: it may be worked on without it.
+    /// The node has not attached the disk, so tools may access it directly.
     pub disk_is_free: bool,
 }
 
@@ -45,7 +45,7 @@ impl From<CallError> for Refused {
     }
 }
 
-/// What ends well where there is nothing that it could be done with.
+/// Whether the request succeeds if its object does not exist.
 fn may_be_missing(request: &Request) -> bool {
     matches!(
         request,
@@ -57,7 +57,7 @@ fn may_be_missing(request: &Request) -> bool {
     )
 }
 
-/// Has `request` done, and prints what the node says.
+/// Sends `request` and prints the node's output.
 pub fn ask(request: &Request, t: &mut Terminal<'_>) -> Result<(), Refused> {
     let answer: Answer = t.ask(OPERATION, request, SLOW)?;
     t.print(&answer.said);
@@ -78,7 +78,7 @@ fn about<T: DeserializeOwned>(
     body: &impl Serialize,
     limit: Duration,
 ) -> Result<T, CallError> {
-    // Whoever may only look on is answered, too.
+    // Users with read-only access may make these queries too.
     control::Client::connect_to_view(&t.root)?.call(op, body, limit)
 }
 
@@ -87,12 +87,12 @@ pub fn view(t: &Terminal<'_>) -> Result<Vec<api::Resource>, CallError> {
     about(t, api::VIEW, &(), QUICK)
 }
 
-/// Everything that there is, as events.
+/// The full current state, as events.
 pub fn news(t: &Terminal<'_>) -> Result<api::News, CallError> {
     about(t, api::EVENTS, &api::Since::default(), QUICK)
 }
 
-/// What happens from `next` on: waits for something, at most for `limit`, and never longer than [`api::PATIENCE`].
+/// Returns the events from `next` on. Waits for one for at most `limit`, and never longer than [`api::PATIENCE`].
 pub fn news_since(t: &Terminal<'_>, next: u64, limit: Option<Duration>) -> Result<api::News, CallError> {
     let wait = limit.map_or(api::PATIENCE, |limit| limit.min(api::PATIENCE));
     let wait_ms = u64::try_from(wait.as_millis()).unwrap_or_default();
@@ -108,18 +108,18 @@ pub fn find(all: &[api::Resource], minor: u32) -> Result<(&api::Resource, &api::
     })
 }
 
-/// Notes the size of a device's disk, by which its metadata are found after it grew.
+/// Records the size of a device's disk, so that its metadata can be found after the disk grows.
 pub fn note_size(minor: u32, t: &mut Terminal<'_>) -> Result<(), Refused> {
     let all = view(t)?;
     match &find(&all, minor)?.1.disk {
-        // Its server may take no second client; the daemon notes its size, too.
+        // The remote server may not accept a second client, and the daemon records the size anyway.
         Some(disk) if remote::is_name(disk) => Ok(()),
         Some(disk) => Ok(crate::drbdmeta::remember_size(minor, disk, t)?),
         None => Ok(()),
     }
 }
 
-/// What was configured.
+/// The node's persisted configuration.
 pub fn kept(t: &Terminal<'_>) -> Result<Kept, CallError> {
     t.ask(api::CONFIGURATION, &(), QUICK)
 }

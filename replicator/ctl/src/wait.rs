@@ -8,27 +8,27 @@ use tool::{Stop, Terminal};
 
 use crate::node::{self, Refused};
 
-/// The exit code of a wait that was too long.
+/// The exit code for a timeout.
 const TOO_LONG: i32 = 5;
 
-/// What is waited for, and how long at most: seconds, 0 is for ever.
+/// What to wait for. Timeouts are in seconds, and 0 means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Wait {
     pub minor: u32,
-    /// For both to have the same data, too.
+    /// Also wait until both nodes have the same data.
     pub sync: bool,
     pub usual: u32,
-    /// Where the peer was away before the restart.
+    /// The timeout if the peer was already absent before the restart.
     pub degraded: u32,
-    /// Where its data are outdated.
+    /// The timeout if the peer's data is outdated.
     pub outdated: u32,
-    /// Also where both lost each other for good.
+    /// Keep waiting even if the connection becomes StandAlone.
     pub after_split_brain: bool,
 }
 
 impl Wait {
     fn limit(&self, peer: PeerWas) -> Option<Duration> {
-        // The shorter ones are never longer than the usual one.
+        // The special timeouts never exceed the normal one.
         let shorter = |own: u32, other: u32| match (own, other) {
             (0, other) => other,
             (own, 0) => own,
@@ -51,11 +51,11 @@ impl Wait {
         }
     }
 
-    /// Waits.
+    /// Blocks until the condition holds or the timeout expires.
     pub fn run(&self, t: &mut Terminal<'_>) -> Result<(), Refused> {
         let began = Instant::now();
         loop {
-            // What happens after this is heard of.
+            // Get the event position first, so that no later change is missed.
             let next = node::news(t)?.next;
             let all = node::view(t)?;
             let (_, volume) = node::find(&all, self.minor)?;

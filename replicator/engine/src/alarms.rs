@@ -1,4 +1,4 @@
-//! Handlers that tell an admin of something, and that nothing waits for.
+//! Handlers that notify an administrator. Nothing waits for them.
 
 use replicator_conf::options::{AfterSb1Pri, AfterSb2Pri, NetOptions, RrConflict};
 use replicator_peer::decide::{Decision, Refusal, Solved};
@@ -7,7 +7,7 @@ use replicator_wire::{DiskState, Role, State};
 use crate::engine::Engine;
 
 impl Engine {
-    /// Both nodes met, and decided this about their data.
+    /// Runs the handlers for the decision that a handshake reached.
     pub fn alarm_of_meeting(&self, key: u32, minor: u32, decision: &Decision) {
         let connection = self.resources.get(key as usize).and_then(|r| r.connection.as_ref());
         if let Some(connection) = connection {
@@ -15,7 +15,7 @@ impl Engine {
         }
     }
 
-    /// A device's state changed.
+    /// Runs the handlers for a device's state change.
     pub fn alarm_of_state(&self, minor: u32, old: &State, new: &State) {
         let poor = |state: &State| {
             state.role == Role::Primary

@@ -1,4 +1,4 @@
-//! What Pacemaker asks for.
+//! The OCF actions that Pacemaker invokes.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,14 +18,14 @@ use super::score::{Score, score};
 use crate::wait::Wait;
 use crate::{drbdadm, node};
 
-/// Between two tries of the same thing.
+/// Delay between retries.
 const PAUSE: Duration = Duration::from_secs(1);
-/// How long a daemon may take to restart before its resources count as gone.
+/// How long a daemon may take to restart before its resources are considered gone.
 const RESTART: Duration = Duration::from_secs(10);
-/// What `drbdadm primary` ends with where no current data can be reached: another try is of no use.
+/// Exit code of `drbdadm primary` if no up-to-date data is accessible. Retrying does not help.
 const NO_DATA: i32 = 17;
 
-/// An action that is under way.
+/// An action in progress.
 pub(super) struct Agent<'a, 't> {
     p: Parameters,
     t: &'a mut Terminal<'t>,
@@ -36,7 +36,7 @@ pub(super) struct Agent<'a, 't> {
     me: String,
 }
 
-/// Runs drbdadm; gives its exit code and what it said.
+/// Runs drbdadm and returns its exit code and captured output.
 pub(super) fn quietly(args: &[&str], t: &Terminal<'_>) -> (i32, String) {
     let args: Vec<String> = args.iter().map(|&arg| arg.to_owned()).collect();
     let (mut out, mut err) = (Vec::new(), Vec::new());
@@ -56,8 +56,9 @@ pub(super) fn quietly(args: &[&str], t: &Terminal<'_>) -> (i32, String) {
 }
 
 impl<'a, 't> Agent<'a, 't> {
-    /// One for an action; none where there was nothing to do but to stop the resource of a file that cannot be read: Pacemaker answers a
-    /// failed stop by fencing the node, and the mistake may be another resource's.
+    /// Creates the agent for an action. If a running resource must stop but its configuration is unreadable, takes the resource
+    /// down directly and returns `None`. Pacemaker fences the node after a failed stop, and the error may be in another
+    /// resource's configuration.
     pub fn of(action: &str, p: Parameters, t: &'a mut Terminal<'t>) -> Result<Option<Agent<'a, 't>>, Failed> {
         let runs = |t: &Terminal<'_>| node::view(t).is_ok_and(|all| all.iter().any(|r| r.name == p.resource));
         if action == "stop" && runs(t) {
@@ -70,7 +71,7 @@ impl<'a, 't> Agent<'a, 't> {
         Agent::new(p, t).map(Some)
     }
 
-    /// Finds the resource in its file.
+    /// Looks up the resource in its configuration file.
     fn new(p: Parameters, t: &'a mut Terminal<'t>) -> Result<Agent<'a, 't>, Failed> {
         let limit = ocf::limit(t);
         let is_probe = t.variable("OCF_RESKEY_CRM_meta_interval").is_none_or(|interval| interval == "0");
@@ -86,7 +87,7 @@ impl<'a, 't> Agent<'a, 't> {
             }
         }
         if code != 0 {
-            // A probe comes to nodes that have nothing to do with the resource.
+            // Probes also run on nodes that do not have the resource.
             let code = if is_probe { Code::NotRunning } else { Code::Installed };
             let why = if is_probe { String::new() } else { said };
             return Err(Failed(code, why));
@@ -95,7 +96,7 @@ impl<'a, 't> Agent<'a, 't> {
         Ok(agent)
     }
 
-    /// Runs drbdadm for the resource; gives its exit code and what it said.
+    /// Runs drbdadm on the resource and returns its exit code and output.
     fn adm(&mut self, command: &[&str]) -> (i32, String) {
         let mut args = vec!["drbdadm", "-c", &self.p.file];
         args.extend(self.stacked.then_some("-S"));
@@ -104,7 +105,7 @@ impl<'a, 't> Agent<'a, 't> {
         quietly(&args, self.t)
     }
 
-    /// The same, for what has to succeed some time: a failure is told, and tried again by the caller.
+    /// Runs drbdadm and reports a failure. The caller retries.
     fn try_to(&mut self, command: &[&str]) -> i32 {
         let (code, said) = self.adm(command);
         if code != 0 {
@@ -113,7 +114,7 @@ impl<'a, 't> Agent<'a, 't> {
         code
     }
 
-    /// The resource as it runs. A daemon that restarts is waited for: it has the same resources afterwards.
+    /// The resource's current state. Waits for a restarting daemon, which restores the same resources.
     fn look(&mut self) -> Result<Option<Resource>, Failed> {
         let until = Instant::now() + RESTART;
         loop {
@@ -122,7 +123,7 @@ impl<'a, 't> Agent<'a, 't> {
                     let found = all.into_iter().find(|r| r.name == self.p.resource);
                     return Ok(found.filter(|r| !r.volumes.is_empty()));
                 }
-                // The next daemon will not have it either.
+                // The next daemon will not restore the resource.
                 Err(CallError::NoDaemon { .. }) if !self.is_kept() => return Ok(None),
                 Err(e) if Instant::now() >= until => return Err(generic(e.to_string())),
                 Err(_) => std::thread::sleep(PAUSE / 5),
@@ -130,13 +131,13 @@ impl<'a, 't> Agent<'a, 't> {
         }
     }
 
-    /// Whether a daemon that is away had the resource, and the next one makes it again.
+    /// Whether the resource is in the persisted configuration, so that the next daemon restores it.
     fn is_kept(&self) -> bool {
         let kept = Kept::load(&self.t.root).ok().flatten().unwrap_or_default();
         kept.resources().any(|(name, _)| name == self.p.resource)
     }
 
-    /// Waits a moment before another try; an error where Pacemaker would not wait for it.
+    /// Sleeps before a retry. Fails if the retry would exceed Pacemaker's timeout.
     fn again(&self, what: &str) -> Result<(), Failed> {
         if Instant::now() + PAUSE >= self.until {
             return Err(generic(format!("{}: {what} in time", self.p.resource)));
@@ -207,7 +208,7 @@ impl<'a, 't> Agent<'a, 't> {
         code == 0 && text.lines().any(is_it)
     }
 
-    /// Connects to the peer that Pacemaker names, where drbd.conf has several, and waits for it.
+    /// Connects and waits for the peer. If drbd.conf lists several peers, uses the one that Pacemaker names.
     fn connect(&mut self) {
         if self.adm(&["adjust"]).0 != 0 {
             let peer = self.peer();
@@ -223,12 +224,12 @@ impl<'a, 't> Agent<'a, 't> {
         for minor in minors {
             let wait =
                 Wait { minor, usual: seconds, degraded: seconds, outdated: seconds, ..Wait::default() };
-            // Without the peer it goes on all the same.
+            // Continue even without the peer.
             let _ = wait.run(self.t);
         }
     }
 
-    /// Another node that has the resource, or is about to.
+    /// Another node that runs the resource or is about to.
     fn peer(&self) -> Option<String> {
         let lists = ["start", "promote", "promoted", "master", "unpromoted", "slave", "demote"];
         let names = lists
@@ -250,7 +251,7 @@ impl<'a, 't> Agent<'a, 't> {
                 self.again("it did not stop")?;
             }
         }
-        // It may be there without devices.
+        // The resource may still exist without devices.
         let _ = self.adm(&["down"]);
         if self.p.stop_outdates && self.another_is_primary() {
             self.try_to(&["outdate"]);
@@ -259,7 +260,7 @@ impl<'a, 't> Agent<'a, 't> {
         Ok(Code::Success)
     }
 
-    /// By what Pacemaker said when this action began.
+    /// Whether another node is primary, according to Pacemaker's notification variables at the start of this action.
     fn another_is_primary(&self) -> bool {
         let of = |list: &str| {
             self.t.variable(&format!("OCF_RESKEY_CRM_meta_notify_{list}_uname")).unwrap_or_default()
@@ -304,7 +305,7 @@ impl<'a, 't> Agent<'a, 't> {
         Ok(Code::Success)
     }
 
-    /// Makes a block device of the machine out of a device, and gives it its name.
+    /// Attaches a device as a kernel block device, and links its configured name to it.
     fn attach(&mut self, device: &str) -> Result<(), Failed> {
         let made: Value = self
             .t
@@ -315,7 +316,7 @@ impl<'a, 't> Agent<'a, 't> {
         link_to(&link, Path::new(path)).map_err(|e| generic(format!("{}: {e}", link.display())))
     }
 
-    /// Takes the block devices away; what is still in use is told, and stays.
+    /// Detaches the kernel block devices. Devices that are in use are reported and stay attached.
     fn give_up_devices(&mut self) {
         for device in self.devices.clone() {
             let gone = self.t.ask::<Value>("detach", &json!({ "name": device, "force": false }), SLOW);
@@ -351,7 +352,7 @@ impl<'a, 't> Agent<'a, 't> {
         }
     }
 
-    /// Whether it runs, and in which role; `tells`: Pacemaker gets a new score, too.
+    /// Reports whether the resource runs, and in which role. If `tells` is set, also updates the promotion score.
     pub fn monitor(&mut self, tells: bool) -> Result<Code, Failed> {
         let Some(r) = self.look()? else { return Ok(Code::NotRunning) };
         if tells {
@@ -391,10 +392,10 @@ impl<'a, 't> Agent<'a, 't> {
     }
 }
 
-/// Gives `path` the name `link`. One that is a device of the kernel's own stays.
+/// Makes `link` a symbolic link to `path`. An existing kernel device node is not replaced.
 ///
 /// # Errors
-/// The system's.
+/// A file system operation failed.
 pub fn link_to(link: &Path, path: &Path) -> std::io::Result<()> {
     if link == path {
         return Ok(());

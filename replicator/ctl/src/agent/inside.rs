@@ -1,4 +1,4 @@
-//! The same agent for a node daemon that runs it inside itself: the parameters, the scores, and what needs drbd.conf.
+//! The agent's parameters, scores and drbd.conf access, for a node daemon that runs the agent in-process.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::parameters::Parameters;
 pub use super::score::Score;
 use super::score::score;
 
-/// A resource as a service has it.
+/// A replicated resource as configured in a service.
 pub struct Replica {
     p: Parameters,
     root: Root,
@@ -22,16 +22,16 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// By the environment that the program would have for `action`.
+    /// Reads the parameters from the environment that the external agent would get for `action`.
     ///
     /// # Errors
-    /// A parameter is wrong.
+    /// A parameter is invalid.
     pub fn read(
         root: &Root,
         action: &str,
         mut variables: BTreeMap<String, String>,
     ) -> Result<Replica, Failed> {
-        // The cluster tells the replicator itself what becomes of the peer.
+        // The cluster notifies the replicator directly about the peer.
         variables.insert("OCF_RESKEY_ignore_missing_notifications".into(), "true".into());
         let mut read = None;
         let (_, _, complaint) = Terminal::capture(root, "", |t| {
@@ -54,12 +54,12 @@ impl Replica {
         &self.p.resource
     }
 
-    /// Whether its devices are block devices of the machine while it is promoted.
+    /// Whether its devices are attached as kernel block devices while it is promoted.
     pub fn attaches(&self) -> bool {
         self.p.attaches
     }
 
-    /// How many nodes may have it promoted.
+    /// The maximum number of promoted nodes.
     pub fn primaries_max(&self) -> u32 {
         self.p.primaries_max
     }
@@ -69,23 +69,23 @@ impl Replica {
         Duration::from_secs(self.p.wait_seconds.unwrap_or(0).into())
     }
 
-    /// How much is to be said for promoting it.
+    /// The promotion score.
     pub fn score(&self, resource: &Resource) -> Score {
         score(resource, self.p.scores)
     }
 
-    /// The names that drbd.conf has for its devices.
+    /// The device names from drbd.conf.
     ///
     /// # Errors
-    /// The file does not have it.
+    /// The resource is not in drbd.conf.
     pub fn devices(&self) -> Result<Vec<String>, String> {
         Ok(self.adm("sh-dev")?.lines().map(str::to_owned).collect())
     }
 
-    /// Brings it to what drbd.conf says, from any state.
+    /// Adjusts the resource to match drbd.conf, from any state.
     ///
     /// # Errors
-    /// What drbdadm says.
+    /// drbdadm's error message.
     pub fn adjust(&self) -> Result<(), String> {
         self.adm("adjust").map(drop)
     }

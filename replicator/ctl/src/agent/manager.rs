@@ -1,4 +1,4 @@
-//! Pacemaker's own programs.
+//! Calls to Pacemaker's command-line tools.
 
 use std::process::Command;
 
@@ -6,7 +6,7 @@ use tool::Terminal;
 
 use super::score::Score;
 
-/// Where they are, unless HA_SBIN_DIR says otherwise.
+/// The tools' directory, unless HA_SBIN_DIR is set.
 const DIR: &str = "/usr/sbin";
 
 fn program(t: &Terminal<'_>, name: &str) -> Command {
@@ -16,7 +16,7 @@ fn program(t: &Terminal<'_>, name: &str) -> Command {
     command
 }
 
-/// Says how much is to be said for promoting this node.
+/// Sets this node's promotion score.
 pub(super) fn set_score(t: &mut Terminal<'_>, score: Score) {
     let value;
     let arguments: &[&str] = match score {
@@ -39,7 +39,7 @@ pub(super) fn set_score(t: &mut Terminal<'_>, score: Score) {
     }
 }
 
-/// Whether Pacemaker knows of another node where the resource is promoted.
+/// Whether Pacemaker knows of another node on which the resource is promoted.
 pub(super) fn knows_another_primary(t: &Terminal<'_>, me: &str) -> bool {
     let Some(instance) = t.variable("OCF_RESOURCE_INSTANCE") else { return false };
     let said = program(t, "crm_resource").args(["--resource", instance, "--locate"]).output();

@@ -1,6 +1,6 @@
-//! The resource agent `ocf:plinth:drbd`: Pacemaker starts, promotes, demotes and watches a replicated resource by it.
+//! The resource agent `ocf:plinth:drbd`, which Pacemaker uses to start, promote, demote and monitor a replicated resource.
 //!
-//! It has the parameters, scores and return codes of ocf:linbit:drbd. What it does goes through `drbdadm` and the node's views.
+//! It has the parameters, scores and return codes of ocf:linbit:drbd. It works through `drbdadm` and the node's status queries.
 
 mod actions;
 pub mod inside;
@@ -16,14 +16,14 @@ use tool::ocf::{Code, Failed};
 use self::actions::Agent;
 use self::parameters::{DESCRIPTION, Parameters};
 
-/// Runs an action; gives its return code.
+/// Runs an action and returns its OCF code.
 pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     DESCRIPTION.run(args, t, act)
 }
 
 fn act(action: &str, t: &mut Terminal<'_>) -> Result<Code, Failed> {
     let parameters = Parameters::read(action, t)?;
-    // It ended although its file cannot be read.
+    // `None`: the resource was stopped although its configuration is unreadable.
     let Some(mut agent) = Agent::of(action, parameters, t)? else { return Ok(Code::Success) };
     match action {
         "start" => agent.start(),

@@ -1,4 +1,4 @@
-//! The agent's parameters: what they are for, how they are read, and what Pacemaker is told of them.
+//! The agent's parameters: their descriptions, parsing and OCF metadata.
 
 use tool::Terminal;
 use tool::ocf::{Code, Description, Failed, Parameter, is_true, meta};
@@ -97,10 +97,10 @@ const PARAMETERS: &[Parameter] = &[
     ),
 ];
 
-/// The release whose ways this agent has.
+/// The DRBD release whose behavior this agent follows.
 const RELEASE: [u32; 3] = [8, 4, 11];
 
-/// A whole set of them, checked.
+/// The validated parameters.
 #[derive(Clone, Debug)]
 pub(super) struct Parameters {
     pub resource: String,
@@ -108,7 +108,8 @@ pub(super) struct Parameters {
     pub scores: [u32; 4],
     pub stop_outdates: bool,
     pub wait_seconds: Option<u32>,
-    /// No score while the peer is primary; the second: only if nobody knows of it.
+    /// Remove the score while the peer is primary. `yields_to_unexpected` does so only if Pacemaker does not know of that
+    /// primary.
     pub yields: bool,
     pub yields_to_unexpected: bool,
     pub promotes_once: bool,
@@ -119,7 +120,7 @@ pub(super) struct Parameters {
 }
 
 impl Parameters {
-    /// Reads those of the environment, for `action`.
+    /// Reads the parameters for `action` from the environment.
     pub fn read(action: &str, t: &mut Terminal<'_>) -> Result<Parameters, Failed> {
         let wrong = |why: String| Failed(Code::Configured, why);
         let given = |name: &str| DESCRIPTION.given(t, name);
@@ -188,7 +189,7 @@ impl Parameters {
     }
 }
 
-/// Two nodes are the most that mirror each other.
+/// Checks the clone's meta attributes. Replication supports at most two nodes.
 fn clone_is_right(t: &Terminal<'_>, primaries_max: u32) -> Result<(), String> {
     let number = |names: &[&str]| meta(t, names).and_then(|n| n.parse::<u32>().ok());
     let limits = [

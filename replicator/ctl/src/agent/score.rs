@@ -1,20 +1,20 @@
-//! How much is to be said for promoting this node.
+//! This node's promotion score.
 
 use replicator_engine::api::Resource;
 use replicator_wire::{DiskState as Disk, Role};
 
-/// What Pacemaker is told.
+/// The promotion score to report to Pacemaker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Score {
-    /// So many points.
+    /// The given score.
     Is(u32),
-    /// This node is not to be promoted.
+    /// This node must not be promoted.
     None,
-    /// Nothing can be said now: the last one counts.
+    /// The score cannot be determined now, so the previous one stays.
     AsBefore,
 }
 
-/// The score by the states of `r`; `scores` are those of `adjust_master_score`.
+/// Computes the score from the state of `r`. `scores` holds the values of `adjust_master_score`.
 pub(super) fn score(r: &Resource, scores: [u32; 4]) -> Score {
     let [may_be_old, at_peer, peer_unknown, good] = scores;
     let own = || r.volumes.iter().map(|v| v.state.disk);

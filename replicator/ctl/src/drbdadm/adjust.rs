@@ -1,4 +1,4 @@
-//! `adjust`: of all that `up` does, only what the node does not have already, and what it has and the file has not.
+//! `adjust`: runs only those steps of `up` that the node still needs, and removes what is no longer in the configuration.
 
 use replicator_conf::options::{DiskOptions, NetOptions, ResourceOptions, Spec};
 use replicator_conf::request::{Action, Changes, Request};
@@ -10,21 +10,21 @@ use super::Job;
 use super::plan::{Planned, Step, end};
 use super::selection::Chosen;
 
-/// What the node has.
+/// The node's current configuration and state.
 #[derive(Debug, Default)]
 pub(super) struct Present {
     pub kept: Kept,
     pub running: Vec<Running>,
 }
 
-/// Options that count from the moment at which the disk is attached.
+/// Options that apply only when the disk is attached.
 const AT_ATTACH: [&str; 2] = ["size", "max-bio-bvecs"];
 
 fn node(words: &[&str], request: Request) -> Planned {
     Step::ask(words.iter().map(|word| (*word).to_owned()).collect(), request).into()
 }
 
-/// A change to exactly these options.
+/// A step that sets these options and resets all others.
 fn change(
     head: &[&str],
     settings: Vec<(&'static Spec, String)>,
@@ -38,7 +38,7 @@ fn change(
 }
 
 impl Present {
-    /// What is left of `steps`, which make everything.
+    /// Reduces `steps`, which create everything from scratch, to the changes that are needed.
     pub fn without_what_is_there(&self, steps: Vec<Planned>) -> Vec<Planned> {
         let mut left: Vec<Planned> = Vec::new();
         for planned in steps {
@@ -55,7 +55,7 @@ impl Present {
                 Request::Connect { resource, .. } => self.connection(resource, request),
                 _ => None,
             };
-            // The log of a disk that stays attached is the node's.
+            // Skip `apply-al` for a disk that stays attached, because the node is using its activity log.
             let stays = matches!(&**request, Request::Attach { .. })
                 && instead.as_ref().is_some_and(|steps| !steps.iter().any(is_detach));
             if stays && matches!(left.last(), Some(Planned { step: Step::Meta(_), .. })) {
@@ -64,7 +64,7 @@ impl Present {
             if let Some(steps) = &mut instead
                 && steps.iter().any(is_detach)
             {
-                // Before the log of the new disk is looked at.
+                // Detach before the new disk's activity log is applied.
                 let log = left.pop_if(|last| matches!(last.step, Step::Meta(_)));
                 left.append(steps);
                 left.extend(log);
@@ -120,7 +120,7 @@ impl Present {
             let (near, far) = (end(own.local), end(own.peer));
             let request =
                 Request::Disconnect { local: own.local.clone(), peer: own.peer.clone(), force: false };
-            // The new one follows: both are done.
+            // Disconnect, then connect with the new addresses.
             let connect = Step::ask(words_of(name, wanted), wanted.clone()).into();
             return Some(vec![node(&["disconnect", &near, &far], request), connect]);
         }
@@ -128,7 +128,8 @@ impl Present {
         if running.is_none_or(|resource| resource.connection_state() == ConnectionState::StandAlone) {
             return None;
         }
-        // What was allowed for a migration is over when the file counts again, or stays with it.
+        // Reapply the options if two primaries were allowed for a migration: that allowance ends, or becomes permanent if the
+        // file has it.
         if own.options == options && !self.kept.loans.contains_key(name) {
             return Some(Vec::new());
         }
@@ -137,9 +138,9 @@ impl Present {
         Some(vec![change(&["net-options", &end(local), &end(peer)], settings, request)])
     }
 
-    /// Devices of a resource that its file has no more.
+    /// Steps that remove a resource's devices that are no longer in the configuration.
     pub fn too_many(&self, job: &Job<'_>, one: &Chosen<'_>) -> Vec<Planned> {
-        // Who names a volume means nothing else.
+        // If the user named a volume, leave the others alone.
         if one.volumes.len() != one.me.volumes.len()
             || job.arguments.names.iter().any(|name| name.contains('/'))
         {

@@ -1,10 +1,10 @@
-//! The command line: options before and after the command, those that go on to drbdsetup or drbdmeta among them.
+//! Command-line parsing. Options may precede or follow the command, and some are passed to drbdsetup or drbdmeta.
 
 use replicator_conf::options::{Kind, Section};
 
 use super::command;
 
-/// What was given.
+/// The parsed command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Arguments {
     pub command: Option<String>,
@@ -17,14 +17,14 @@ pub(super) struct Arguments {
     pub version: bool,
     /// `-c`
     pub configuration: Option<String>,
-    /// `-t`: files that are read, too.
+    /// `-t`: additional files to read.
     pub test: Vec<String>,
-    /// `-s`, `-m`: what the programs are called that `-d` prints.
+    /// `-s`, `-m`: the program names that `-d` prints.
     pub drbdsetup: Option<String>,
     pub drbdmeta: Option<String>,
     /// `-P`: which of several hosts is the peer.
     pub peer: Option<String>,
-    /// Options that the command gives to each of its calls.
+    /// Options that are passed to each backend call.
     pub backend: Vec<String>,
 }
 
@@ -45,7 +45,7 @@ pub(super) const GENERAL: &[(&str, char, bool, &str)] = &[
     ("help", 'h', false, "Print this, or the help of a command"),
 ];
 
-/// An option that goes on, and whether something has to follow it.
+/// The options that are passed to the backend, and whether each requires a value.
 fn backend_options(command: Option<&str>) -> Vec<(&'static str, bool)> {
     let found: Vec<_> = match command {
         Some(name) => command::find(name).into_iter().collect(),
@@ -66,11 +66,11 @@ fn backend_options(command: Option<&str>) -> Vec<(&'static str, bool)> {
 }
 
 impl Arguments {
-    /// Reads `args`, of which the first is the program's name. An error says what is wrong with them.
+    /// Parses `args`, whose first element is the program name.
     pub fn read(args: &[String]) -> Result<Arguments, String> {
         let mut given = Arguments::default();
         let all = backend_options(None);
-        // Options that go on, as they were written: whether the command takes them is known at the end.
+        // Backend options. They are checked at the end, when the command is known.
         let mut passed: Vec<&str> = Vec::new();
         let mut rest = args.iter().skip(1);
         let mut only_words = false;
@@ -156,7 +156,7 @@ impl Arguments {
         Ok(())
     }
 
-    /// An option that goes on; gives its whole name.
+    /// Records a backend option and returns its full name.
     fn passed(
         &mut self,
         name: &str,
@@ -189,7 +189,7 @@ impl Arguments {
     }
 }
 
-/// A general option by its name, or by enough of it.
+/// Looks up a general option by its name or a unique prefix.
 fn general(name: &str) -> Option<(char, bool)> {
     let mut begun = GENERAL.iter().filter(|option| option.0.starts_with(name));
     let exact = GENERAL.iter().find(|option| option.0 == name);

@@ -1,5 +1,5 @@
-//! Options behind `--` or `-W`. DRBD's drbdadm leaves them to drbdsetup, so here they are checked in its place: a command either reads an
-//! option or refuses it.
+//! Options after `--` or `-W`. DRBD's drbdadm leaves them to drbdsetup. Here drbdadm checks them itself, so that a command either
+//! uses an option or rejects it.
 
 use replicator_conf::options::{Kind, Section};
 
@@ -24,13 +24,13 @@ pub(super) fn options(command: &Command) -> Vec<(&'static str, bool)> {
     command.flags.iter().chain(more).copied().chain(of_file).collect()
 }
 
-/// Brings `words` into the form `--name` or `--name=value`, with full names. An error names the option that `command` does not take.
+/// Normalizes `words` to `--name` or `--name=value`, with full names. An error names the option that `command` does not accept.
 pub(super) fn check(command: &Command, words: &[String]) -> Result<Vec<String>, String> {
     if OF_DRBDMETA.contains(&command.name) {
         return Ok(words.to_vec());
     }
     let mut known = options(command);
-    // Scripts add it to any command. Without a meaning of its own, it only answers drbdmeta's questions.
+    // Scripts add `--force` to any command. If the command has no use for it, it only confirms drbdmeta's prompts.
     known.push(("force", false));
     known.sort_unstable();
     known.dedup();

@@ -1,23 +1,23 @@
-//! The commands, in one table.
+//! The table of drbdadm commands.
 
 use replicator_conf::options::Section;
 
 /// What a command works on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// The whole file: names mean nothing.
+    /// The whole configuration; names are ignored.
     File,
-    /// Resources; all of them where none is named.
+    /// The named resources, or all if none is named.
     AnyResources,
-    /// Resources that are named.
+    /// The named resources.
     Resources,
-    /// Resources, or volumes of them.
+    /// Resources or individual volumes.
     Volumes,
-    /// One volume of each that is named.
+    /// Individual volumes only.
     OneVolume,
 }
 
-/// For whom a command is.
+/// A command's intended audience.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Group {
     People,
@@ -32,15 +32,15 @@ pub(super) struct Command {
     pub name: &'static str,
     pub group: Group,
     pub scope: Scope,
-    /// Options of that section of the file go on.
+    /// The drbd.conf section whose options are passed to the backend.
     pub section: Option<Section>,
-    /// More of them, and whether something has to follow.
+    /// Additional backend options, and whether each requires a value.
     pub flags: &'static [(&'static str, bool)],
     pub about: &'static str,
 }
 
 impl Command {
-    /// Whether it changes options of what is there.
+    /// Whether the command changes the options of an existing object.
     pub fn is_change(&self) -> bool {
         self.name.ends_with("-options")
     }
@@ -174,7 +174,7 @@ pub(super) const COMMANDS: &[Command] = &[
     experts("check-resize", Volumes, "Finds out whether disks have grown while they were detached"),
 ];
 
-/// The command of that name.
+/// Looks up a command by name.
 pub(super) fn find(name: &str) -> Option<&'static Command> {
     COMMANDS.iter().find(|command| command.name == name)
 }

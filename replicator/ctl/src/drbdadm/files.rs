@@ -1,4 +1,4 @@
-//! Where the configuration is, and what the machine is called.
+//! Finds the configuration files and this host's name and addresses.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -11,16 +11,16 @@ use tool::Stop;
 
 use super::UNREADABLE;
 
-/// Where it is looked for, in DRBD's order.
+/// Configuration paths, in DRBD's search order.
 pub(super) const PLACES: [&str; 5] =
     ["/etc/drbd-84.conf", "/etc/drbd-83.conf", "/etc/drbd-82.conf", "/etc/drbd-08.conf", "/etc/drbd.conf"];
 const HOST_NAME: &str = "/proc/sys/kernel/hostname";
 const INET: &str = "/proc/net/fib_trie";
 const INET6: &str = "/proc/net/if_inet6";
-/// Bytes of one of these that are read.
+/// Maximum number of bytes read from one of these files.
 const SYSTEM_BYTES_MAX: u64 = 8 << 20;
 
-/// Reads the file that was named, or the first that there is, and those to be tested with it.
+/// Reads the named file, or else the first default file that exists, and then the files in `tested`.
 pub(super) fn read(
     root: &Root,
     named: Option<&str>,
@@ -50,19 +50,19 @@ fn link(root: &Root, minor: u32) -> PathBuf {
     root.join(format!("/var/lib/drbd/drbd-minor-{minor}.conf"))
 }
 
-/// The file that a device was made from, where that is none of the usual ones: who asks for `minor-N` alone means that.
+/// If `names` is a single `minor-N`, returns the non-default configuration file from which that device was created.
 pub(super) fn of_device(root: &Root, names: &[String]) -> Option<String> {
     let [name] = names else { return None };
     let minor = name.strip_prefix("minor-")?.parse().ok()?;
     Some(std::fs::read_link(link(root, minor)).ok()?.to_string_lossy().into_owned())
 }
 
-/// Whether the machine has a drbd.conf.
+/// Whether this host has a drbd.conf.
 pub(super) fn is_there(root: &Root) -> bool {
     PLACES.iter().any(|place| root.join(place).exists())
 }
 
-/// Notes the file that a device is made from, as drbd-utils do: handlers are looked for there.
+/// Records the configuration file from which a device is created, as drbd-utils does. Handlers are looked up in that file.
 pub(super) fn note_device(root: &Root, minor: u32, named: Option<&str>) -> std::io::Result<()> {
     let link = link(root, minor);
     match std::fs::remove_file(&link) {
@@ -76,7 +76,7 @@ pub(super) fn note_device(root: &Root, minor: u32, named: Option<&str>) -> std::
 
 fn source(path: &Path) -> Result<Source, Stop> {
     let read = || {
-        // Links to the file keep their name; folders do not.
+        // Resolve symbolic links in the directory, but not in the file name.
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let name = parent.canonicalize()?.join(path.file_name().unwrap_or_default());
         let text = text(std::fs::File::open(path)?)?;
@@ -85,14 +85,14 @@ fn source(path: &Path) -> Result<Source, Stop> {
     read().map_err(|e: std::io::Error| Stop::new(UNREADABLE, format!("{}: {e}", path.display())))
 }
 
-/// As far as it is looked at: one byte too many is enough to see that it is too large.
+/// Reads at most one byte more than the limit, which is enough to detect an oversized file.
 fn text(file: impl Read) -> std::io::Result<String> {
     let mut bytes = Vec::new();
     file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The files that an `include` in the file `from` means.
+/// Resolves an `include` in the file `from`.
 fn include(root: &Root, pattern: &str, from: &str) -> Result<Vec<Source>, String> {
     let whole = match pattern.starts_with('/') {
         true => root.join(pattern),
@@ -127,7 +127,7 @@ pub(super) fn host_name() -> Result<String, Stop> {
     Ok(name.trim().to_owned())
 }
 
-/// All addresses of this machine.
+/// All addresses of this host.
 pub(super) fn addresses() -> BTreeSet<String> {
     let read = |path: &str| {
         let mut text = String::new();
@@ -138,13 +138,13 @@ pub(super) fn addresses() -> BTreeSet<String> {
     inet(&read(INET)).chain(inet6(&read(INET6))).collect()
 }
 
-/// An address as the lists above have it.
+/// Normalizes an address to the form used in the address lists.
 pub(super) fn plain(address: &str) -> String {
     let address = address.split('%').next().unwrap_or(address);
     address.parse::<std::net::IpAddr>().map_or_else(|_| address.to_owned(), |ip| ip.to_string())
 }
 
-/// An address, and in one of the next lines that it is local.
+/// Parses fib_trie, in which an address is followed by a line that marks it as local.
 fn inet(table: &str) -> impl Iterator<Item = String> {
     let mut last = "";
     table.lines().filter_map(move |line| {
@@ -156,7 +156,7 @@ fn inet(table: &str) -> impl Iterator<Item = String> {
     })
 }
 
-/// 32 digits, and what else is known of it.
+/// Parses if_inet6, in which each line starts with 32 hexadecimal digits.
 fn inet6(table: &str) -> impl Iterator<Item = String> {
     table.lines().filter_map(|line| {
         let bits = u128::from_str_radix(line.split_whitespace().next()?, 16).ok()?;

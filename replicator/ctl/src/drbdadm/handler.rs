@@ -1,4 +1,4 @@
-//! Handlers, as the node calls them when something happened.
+//! Runs the handlers that the node invokes on events.
 
 use std::process::Command;
 
@@ -10,12 +10,13 @@ use super::command::Scope;
 use super::plan::quoted_for_shell;
 use super::selection::Chosen;
 
-/// The variable by which the node says that it asks: it has to tell a handler's answer from none.
+/// The environment variable that marks a call from the node, which must distinguish a handler's exit code from a failure to run
+/// it.
 pub const ASKS: &str = "PLINTH_ASKS_HANDLER";
-/// What the node hears where no handler could be run, since the configuration cannot be read or does not know the device.
+/// The exit code for the node if no handler could run, because the configuration is unreadable or lacks the device.
 pub const NOT_RUN: i32 = 233;
 
-/// What the node hears.
+/// The exit code to return to the node.
 pub(super) fn answer(done: Result<i32, Stop>, t: &mut Terminal<'_>) -> i32 {
     match done {
         Ok(NOT_RUN) => 1,
@@ -27,7 +28,7 @@ pub(super) fn answer(done: Result<i32, Stop>, t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-/// Runs the handler that the command is named after; its exit code is the answer. One that is not set is none.
+/// Runs the handler that the command names and returns its exit code. A handler that is not configured is skipped.
 pub(super) fn run(job: &Job<'_>, chosen: &[Chosen<'_>], t: &mut Terminal<'_>) -> Result<i32, Stop> {
     let mut code = 0;
     for one in chosen {
@@ -47,7 +48,7 @@ pub(super) fn run(job: &Job<'_>, chosen: &[Chosen<'_>], t: &mut Terminal<'_>) ->
     Ok(code)
 }
 
-/// What scripts for DRBD know of the event.
+/// The environment variables that DRBD handler scripts expect.
 pub(super) fn environment(job: &Job<'_>, one: &Chosen<'_>) -> Vec<(&'static str, String)> {
     let minors: Vec<String> = one.volumes.iter().map(|volume| volume.device.minor.to_string()).collect();
     let mut all = vec![

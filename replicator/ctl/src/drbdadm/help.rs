@@ -1,4 +1,4 @@
-//! Texts about the command itself.
+//! Help and version output.
 
 use std::fmt::Write;
 
@@ -8,10 +8,10 @@ use tool::Stop;
 use super::arguments::GENERAL;
 use super::command::{self, COMMANDS, Command, Group};
 
-/// The release whose commands and files these are. Programs ask for it to choose between 8.4 and 9.
+/// The DRBD release whose commands and files are emulated. Programs query it to choose between 8.4 and 9.
 const RELEASE: (u8, u8, u8) = (8, 4, 11);
 
-/// Lines that a shell evaluates.
+/// Version variables for a shell to evaluate.
 pub(super) fn version() -> String {
     let (major, minor, patch) = RELEASE;
     let code = format!("0x{major:02x}{minor:02x}{patch:02x}");
@@ -22,7 +22,7 @@ pub(super) fn version() -> String {
     )
 }
 
-/// The help of a command, or of all.
+/// The help for one command, or the overview.
 pub(super) fn text(about: Option<&str>) -> Result<String, Stop> {
     let command = about.map(|name| command::find(name).ok_or_else(|| unknown(name))).transpose()?;
     let mut out = String::new();
@@ -80,7 +80,7 @@ fn general(out: &mut String) {
     }
 }
 
-/// Commands that are not for people.
+/// Lists the commands for scripts, handlers and experts.
 pub(super) fn hidden() -> String {
     let mut out = String::new();
     let groups =
@@ -93,7 +93,7 @@ pub(super) fn hidden() -> String {
     out
 }
 
-/// Nobody knows the command `name`.
+/// The error for an unknown command.
 pub(super) fn unknown(name: &str) -> Stop {
     let hint = base::nearest(name, COMMANDS.iter().map(|command| command.name));
     let hint = hint.map_or("drbdadm help has all".to_owned(), |near| format!("is it {near}?"));

@@ -1,10 +1,10 @@
-//! Where work on metadata goes.
+//! Dispatches metadata operations.
 
 use std::process::Command;
 
 use tool::{Stop, Terminal};
 
-/// Works on metadata as drbdmeta does with `words`, or has the program that the command line named do it; gives the exit code.
+/// Runs the built-in drbdmeta with `words`, or the program named on the command line. Returns the exit code.
 pub(super) fn run(program: Option<&str>, words: &[String], t: &mut Terminal<'_>) -> Result<i32, Stop> {
     let Some(program) = program else {
         let words: Vec<String> =

@@ -1,4 +1,4 @@
-//! `drbdadm`: what drbd.conf says, and what follows from it for this machine.
+//! `drbdadm`: reads drbd.conf and applies it to this host.
 //!
 //! ```text
 //!   arguments ─▶ command ─┬─▶ show: what the file alone can tell
@@ -27,14 +27,14 @@ use tool::{Stop, Terminal};
 use self::arguments::Arguments;
 use self::command::Command;
 
-/// The configuration is wrong.
+/// Exit code: the configuration is invalid.
 const CONFIGURATION: i32 = 10;
-/// A file cannot be read.
+/// Exit code: a file cannot be read.
 const UNREADABLE: i32 = 20;
-/// Pretends to be another machine, as drbd-utils does.
+/// Overrides the host name, as in drbd-utils.
 const NODE_VARIABLE: &str = "__DRBD_NODE__";
 
-/// What a command works with.
+/// The context of a command.
 struct Job<'j> {
     arguments: &'j Arguments,
     command: &'static Command,
@@ -64,10 +64,10 @@ pub(crate) fn own_disks(root: &Root) -> Result<Vec<String>, String> {
     Ok(hosts.into_iter().flat_map(|(_, host)| host.volumes).map(|volume| volume.disk).collect())
 }
 
-/// The resources that this machine has, or the one called `name`, each with its part of it.
+/// The resources of this host, or of the host `name`, each with that host's section.
 ///
 /// # Errors
-/// The machine's name is not known.
+/// The host name cannot be determined.
 pub fn own_hosts(
     configuration: replicator_conf::Configuration,
     name: Option<String>,
@@ -80,21 +80,21 @@ pub fn own_hosts(
     Ok(resources.iter().filter_map(|r| Some((r.name.clone(), node.host(r)?.clone()))).collect())
 }
 
-/// Reads the files `paths` as one configuration, with what they include.
+/// Reads the files `paths` and their includes as one configuration.
 ///
 /// # Errors
-/// All that is wrong.
+/// All problems that were found.
 pub fn read_files(root: &Root, paths: &[String]) -> Result<replicator_conf::Reading, Vec<String>> {
     let read = files::read(root, paths.first().map(String::as_str), paths.get(1..).unwrap_or_default());
     read.map_err(|stop| vec![stop.message])?.map_err(|all| all.iter().map(ToString::to_string).collect())
 }
 
-/// The drbd.conf that counts below `root`.
+/// The drbd.conf in effect below `root`.
 pub fn main_file(root: &Root) -> Option<std::path::PathBuf> {
     files::PLACES.iter().map(|place| root.join(place)).find(|path| path.exists())
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let done =
         Arguments::read(args).map_err(|message| Stop::new(1, message)).and_then(|given| work(&given, t));
@@ -104,7 +104,7 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     t.end("drbdadm", done)
 }
 
-/// What this machine is called in the file.
+/// This host's name in the configuration.
 pub(crate) fn own_name(t: &Terminal<'_>) -> Result<String, Stop> {
     t.variable(NODE_VARIABLE).map_or_else(files::host_name, |name| Ok(name.to_owned()))
 }
@@ -139,7 +139,7 @@ fn work(arguments: &Arguments, t: &mut Terminal<'_>) -> Result<i32, Stop> {
         let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
         Stop::new(CONFIGURATION, lines.join("\ndrbdadm: "))
     })?;
-    // Scripts call those all the time, and read what they print.
+    // No warnings for `sh-` commands, because scripts call them constantly and parse their output.
     if !name.starts_with("sh-") {
         reading.warnings.iter().for_each(|warning| t.complain(&format!("drbdadm: {warning}\n")));
     }

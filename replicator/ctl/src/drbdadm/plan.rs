@@ -1,4 +1,4 @@
-//! What a command does, as calls of drbdsetup and drbdmeta: each with its words, and as the request that the node gets.
+//! Translates a command into drbdsetup and drbdmeta calls, each with its command line and its request to the node.
 
 use replicator_conf::options::{DiskOptions, NetOptions, ResourceOptions, Section, WrongValue};
 use replicator_conf::request::{Action, Changes, Request};
@@ -9,20 +9,20 @@ use super::Job;
 use super::selection::Chosen;
 use crate::wait::Wait;
 
-/// One thing after the other.
+/// One step of a command. Steps run in order.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Step {
-    /// The node is asked; the words are those of drbdsetup.
+    /// Sends a request to the node. Has the drbdsetup arguments.
     Node(Vec<String>, Box<Request>),
-    /// The peer is waited for; the words are those of drbdsetup.
+    /// Waits for the peer. Has the drbdsetup arguments.
     Wait(Vec<String>, Wait),
-    /// drbdmeta works on the disk.
+    /// Runs drbdmeta on the disk.
     Meta(Vec<String>),
-    /// The size of the device's disk is noted; the words are those of drbdsetup.
+    /// Records the size of the device's disk. Has the drbdsetup arguments.
     NoteSize(Vec<String>, u32),
-    /// Something is printed.
+    /// Prints text.
     Say(String),
-    /// Something is missing: what follows is done all the same.
+    /// Reports that something is missing. The following steps still run.
     Missing(String),
 }
 
@@ -33,7 +33,7 @@ impl Step {
 }
 
 impl Step {
-    /// Nothing else of the command needs it: a question, or the end of a resource.
+    /// Whether no other step depends on this one, which holds for queries and for `down`.
     pub fn stands_alone(&self) -> bool {
         let Step::Node(_, request) = self else { return false };
         match &**request {
@@ -51,7 +51,7 @@ impl Step {
         }
     }
 
-    /// The device that the step is about.
+    /// The device that the step affects.
     pub fn minor(&self) -> Option<u32> {
         match self {
             Step::Meta(words) => words.first()?.parse().ok(),
@@ -68,7 +68,7 @@ impl Step {
         }
     }
 
-    /// The resource that the step makes, extends or connects.
+    /// The resource that the step creates, extends or connects.
     pub fn resource(&self) -> Option<&str> {
         let Step::Node(_, request) = self else { return None };
         match &**request {
@@ -79,7 +79,7 @@ impl Step {
         }
     }
 
-    /// What the program for it would be called with.
+    /// The arguments of the equivalent program call.
     pub fn words(&self) -> &[String] {
         match self {
             Step::Node(words, _) | Step::Wait(words, _) | Step::NoteSize(words, _) | Step::Meta(words) => {
@@ -90,7 +90,7 @@ impl Step {
     }
 }
 
-/// A step, and what is done where the node cannot do it.
+/// A step, with a fallback in case the node cannot perform it.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Planned {
     pub step: Step,
@@ -104,7 +104,7 @@ impl From<Step> for Planned {
 }
 
 impl Job<'_> {
-    /// What the command does with `chosen`.
+    /// Plans the command's steps for `chosen`.
     pub fn plan(&self, chosen: &[Chosen<'_>]) -> Result<Vec<Planned>, Stop> {
         let mut steps: Vec<Planned> = Vec::new();
         match self.command.name {
@@ -172,7 +172,7 @@ impl Job<'_> {
         })
     }
 
-    /// Commands that are about a device, or its metadata.
+    /// Plans the commands that act on a device or its metadata.
     fn volume_steps(&self, one: &Chosen<'_>, volume: &Volume) -> Result<Vec<Planned>, Stop> {
         let name = self.command.name;
         let ask = |action| vec![Planned::from(self.device(name, volume, action))];
@@ -244,12 +244,12 @@ impl Job<'_> {
         })
     }
 
-    /// `words`, and what was given on the command line for them.
+    /// Appends the backend options from the command line to `words`.
     fn words(&self, words: impl IntoIterator<Item = String>) -> Vec<String> {
         words.into_iter().chain(self.arguments.backend.iter().cloned()).collect()
     }
 
-    /// The value of an option of the command line, empty where it has none.
+    /// The value of a command-line option; empty if it was given without one.
     fn given(&self, name: &str) -> Option<&str> {
         self.arguments.backend.iter().rev().find_map(|word| {
             let (own, value) =
@@ -269,7 +269,7 @@ impl Job<'_> {
             .ok_or_else(|| format!("--{name}={text}: a size such as 10G is right").into())
     }
 
-    /// Options of the command line that belong to `section`.
+    /// The command-line options that belong to `section`.
     fn changes(&self, section: Section) -> Result<Changes, Stop> {
         let mut settings = Vec::new();
         for word in &self.arguments.backend {
@@ -343,7 +343,7 @@ impl Job<'_> {
             Err(why) => return Ok(Step::Missing(format!("{}: {why}", one.resource.place))),
         };
         let resource = one.resource.name.clone();
-        // With a proxy, that is whom this node talks to.
+        // If a proxy is configured, connect to the proxy instead of the peer.
         let proxy = one.me.proxy.as_ref().map(|proxy| proxy.inside.clone());
         let (local, peer) = (one.me.address.clone(), proxy.unwrap_or_else(|| peer.address.clone()));
         let ends = [end(&local), end(&peer)];
@@ -449,7 +449,7 @@ fn set(
     Ok(())
 }
 
-/// A word as a shell reads it back.
+/// Escapes a word for the shell.
 pub(super) fn quoted_for_shell(word: &str) -> String {
     let mut out = String::with_capacity(word.len());
     for c in word.chars() {

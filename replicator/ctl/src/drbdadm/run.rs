@@ -1,4 +1,4 @@
-//! Steps are done, or printed.
+//! Executes or prints the planned steps.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use super::selection::Chosen;
 use super::{Job, files, handler, meta, show};
 use crate::node::{self, Refused};
 
-/// Does what the command says; gives its exit code.
+/// Runs the command and returns its exit code.
 pub(super) fn job(job: &Job<'_>, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     if job.command.scope == Scope::File && !job.arguments.names.is_empty() {
         t.complain(&format!("drbdadm: {} is about the whole file: names mean nothing\n", job.command.name));
@@ -38,7 +38,7 @@ pub(super) fn job(job: &Job<'_>, t: &mut Terminal<'_>) -> Result<i32, Stop> {
         job.verify_addresses(&chosen, t)?;
     }
     if matches!(job.command.name, "up" | "attach") && !job.arguments.dry_run {
-        // The activity log of an attached disk is in use. The node refuses the attach that follows, and says why.
+        // The activity log of an attached disk is in use. The node rejects the following attach and gives the reason.
         let kept = node::kept(t).unwrap_or_default();
         let is_attached = |step: &Step| step.minor().is_some_and(|minor| kept.disk(minor).is_some());
         steps.retain(|planned| !(matches!(planned.step, Step::Meta(_)) && is_attached(&planned.step)));
@@ -46,7 +46,7 @@ pub(super) fn job(job: &Job<'_>, t: &mut Terminal<'_>) -> Result<i32, Stop> {
     carry_out(job, &chosen, &steps, t)
 }
 
-/// What is left out after a failure while resources are brought up. All other resources and devices go on.
+/// What to skip after a failure while bringing resources up. All other resources and devices continue.
 #[derive(Default)]
 struct Skipped<'c> {
     minors: BTreeSet<u32>,
@@ -59,8 +59,8 @@ impl<'c> Skipped<'c> {
             || step.resource().is_some_and(|name| self.resources.contains(name))
     }
 
-    /// `adjust` connects a device whose disk cannot be attached, so that it can use the peer's. `up` leaves its resource unconnected, so
-    /// that it can be repeated.
+    /// `adjust` connects a device whose disk cannot be attached, so that it can use the peer's disk. `up` leaves the resource
+    /// unconnected, so that the command can be repeated.
     fn add(&mut self, failed: &Step, job: &Job<'_>, chosen: &[Chosen<'c>]) {
         self.minors.extend(failed.minor());
         let minors =
@@ -125,7 +125,7 @@ fn carry_out(
     Ok(code)
 }
 
-/// What the node has. With `-d`, a node that does not answer has nothing.
+/// The node's current state. With `-d`, an unreachable node is treated as empty.
 fn present(job: &Job<'_>, t: &Terminal<'_>) -> Result<Present, Stop> {
     let found = node::kept(t).and_then(|kept| Ok(Present { kept, running: node::view(t)? }));
     match found {
@@ -135,7 +135,8 @@ fn present(job: &Job<'_>, t: &Terminal<'_>) -> Result<Present, Stop> {
 }
 
 impl Job<'_> {
-    /// The options of a command that attaches disks are the node's, although they are printed with `apply-al` too.
+    /// Strips the backend options if the command attaches disks. They are meant for the node, although they are also printed with
+    /// `apply-al`.
     pub(super) fn words_for_drbdmeta<'w>(&self, words: &'w [String]) -> &'w [String] {
         let attaches = matches!(self.command.name, "attach" | "up" | "adjust" | "adjust-with-progress");
         &words[..words.len().saturating_sub(if attaches { self.arguments.backend.len() } else { 0 })]
@@ -159,7 +160,7 @@ impl Job<'_> {
         }
         match step {
             _ if arguments.dry_run => Ok(()),
-            // drbdsetup reads the options that select what is shown.
+            // drbdsetup parses the options that select what is shown.
             Step::Node(_, request)
                 if matches!(**request, Request::Status { .. }) && !arguments.backend.is_empty() =>
             {

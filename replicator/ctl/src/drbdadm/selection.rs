@@ -1,4 +1,4 @@
-//! Which resources and volumes of this machine a command is about.
+//! Selects the local resources and volumes that a command acts on.
 
 use replicator_conf::{Host, Resource, Volume};
 use tool::Stop;
@@ -6,17 +6,17 @@ use tool::Stop;
 use super::Job;
 use super::command::Scope;
 
-/// A resource, with those of its volumes that are meant.
+/// A resource and its selected volumes.
 #[derive(Clone, Debug)]
 pub(super) struct Chosen<'c> {
     pub resource: &'c Resource,
-    /// What this machine is in it.
+    /// This host's section.
     pub me: &'c Host,
     pub volumes: Vec<&'c Volume>,
 }
 
 impl<'j> Job<'j> {
-    /// All resources that this machine has; with `-S` the stacked ones, else all others.
+    /// This host's resources: the stacked ones with `-S`, and all others without it.
     pub fn all(&self) -> Vec<Chosen<'j>> {
         let mine = self.configuration.resources.iter().filter_map(|resource| self.whole(resource));
         mine.filter(|chosen| self.node.is_stacked(chosen.resource) == self.arguments.stacked).collect()
@@ -27,7 +27,7 @@ impl<'j> Job<'j> {
         Some(Chosen { resource, me, volumes: me.volumes.iter().collect() })
     }
 
-    /// Those that were named.
+    /// The resources and volumes named on the command line.
     pub fn chosen(&self) -> Result<Vec<Chosen<'j>>, Stop> {
         let names = &self.arguments.names;
         if self.command.scope == Scope::File
@@ -90,7 +90,7 @@ impl<'j> Job<'j> {
             }
             _ => {}
         }
-        // What is only printed may be printed either way.
+        // The dump commands work with or without `-S`.
         let is_stacked = self.node.is_stacked(chosen.resource);
         if is_stacked != self.arguments.stacked && !matches!(command, "dump" | "dump-xml") {
             return Err(match is_stacked {

@@ -1,4 +1,4 @@
-//! Commands that the file alone can answer.
+//! Commands that need only the configuration file.
 
 use std::fmt::Write;
 
@@ -8,11 +8,11 @@ use tool::{Stop, Terminal};
 use super::selection::Chosen;
 use super::{CONFIGURATION, Job};
 
-/// Devices that the kernel's module is made for at least, and how many more than there are.
+/// The kernel module's `minor_count`: its minimum, and the margin above the number of configured devices.
 const MINORS_MIN: usize = 32;
 const MINORS_MORE: usize = 11;
 
-/// What the command prints; none where it is not one of them.
+/// The command's output, or `None` if the command needs more than the configuration.
 pub(super) fn text(job: &Job<'_>, t: &mut Terminal<'_>) -> Result<Option<String>, Stop> {
     let mut out = String::new();
     match job.command.name {
@@ -77,7 +77,7 @@ fn line(job: &Job<'_>, chosen: &Chosen<'_>, volume: &Volume) -> String {
     }
 }
 
-/// From which udev makes the links below /dev/drbd.
+/// The variables from which udev creates the links below /dev/drbd.
 fn udev(job: &Job<'_>, chosen: &Chosen<'_>, volume: &Volume) -> String {
     let numbered = chosen.me.explicit || job.configuration.global.udev_always_use_vnr;
     let number = if numbered { format!("/{}", volume.number) } else { String::new() };
@@ -104,7 +104,8 @@ fn dumped(job: &Job<'_>, t: &mut Terminal<'_>) -> Result<String, Stop> {
 }
 
 impl Job<'_> {
-    /// A resource can listen at addresses of this machine alone. That of a stacked one comes and goes.
+    /// Checks that each resource listens on an address of this host. A stacked resource only gets a warning, because its address
+    /// moves between hosts.
     pub fn verify_addresses(&self, all: &[Chosen<'_>], t: &mut Terminal<'_>) -> Result<(), Stop> {
         if self.configuration.global.disable_ip_verification || self.arguments.dry_run {
             return Ok(());

@@ -1,16 +1,16 @@
-//! What is on a device before it gets metadata.
+//! Detects what a device contains before metadata is written to it.
 
-/// Bytes of the device's begin that are looked at: those in which file systems say what they are.
+/// How much of the start of the device is examined. This covers the file system signatures.
 pub const LOOKED_AT_BYTES: u64 = 68 << 10;
 
-/// What was found.
+/// The detected contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Contents {
     /// Only zeroes.
     Nothing,
-    /// Something unknown.
+    /// Unrecognized data.
     Data,
-    /// Something that has a name, and how many bytes it takes where it says that.
+    /// A recognized format, with its size in bytes if the format records one.
     Known(&'static str, Option<u64>),
 }
 
@@ -24,7 +24,7 @@ fn big<const N: usize>(begin: &[u8], at: usize) -> u64 {
     bytes.iter().fold(0, |value, &byte| value << 8 | u64::from(byte))
 }
 
-/// Looks at the first bytes of a device.
+/// Examines the first bytes of a device.
 pub fn look(begin: &[u8]) -> Contents {
     let has = |at: usize, magic: &[u8]| begin.get(at..).is_some_and(|rest| rest.starts_with(magic));
     let lvm = (0..4).map(|sector| sector * 512).find(|&at| has(at, b"LABELONE"));
@@ -40,7 +40,7 @@ pub fn look(begin: &[u8]) -> Contents {
     } else if has(4086, b"SWAPSPACE2") || has(4086, b"SWAP-SPACE") {
         Contents::Known("swap space signature", None)
     } else if let Some(at) = lvm {
-        // The header of the physical volume follows the label; after its UUID of 32 bytes it has the size.
+        // The PV header follows the label. The size follows its 32-byte UUID.
         let header = at + number::<4>(begin, at + 20) as usize;
         Contents::Known("LVM2 physical volume signature", Some(number::<8>(begin, header + 32)))
     } else if begin.iter().any(|&byte| byte != 0) {

@@ -1,4 +1,4 @@
-//! New metadata, and none any more.
+//! Creates and wipes metadata.
 
 use replicator_ondisk::{
     BLOCK_BYTES, Layout, LayoutError, Place, SECTOR_BYTES, Stripes, Superblock, SuperblockError, change,
@@ -8,10 +8,10 @@ use tool::Stop;
 use super::contents::{Contents, LOOKED_AT_BYTES, look};
 use super::{Found, Work, code, size};
 
-/// Bytes of a request that any peer takes.
+/// The largest request size that a peer can accept.
 const PEER_REQUEST_BYTES_MAX: u64 = 1 << 20;
 
-/// The stripes that the command line names, with those of `usual` in place of what it leaves out.
+/// The activity log stripes from the command line, with defaults from `usual`.
 pub fn stripes(work: &Work<'_, '_>, usual: Stripes) -> Result<Stripes, Stop> {
     let count = work.given.option('s').map(|text| size::parse(text, 1)).transpose()?;
     let bytes = work.given.option('z').map(|text| size::parse(text, 1024)).transpose()?;
@@ -59,7 +59,7 @@ pub fn create(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
     Ok(0)
 }
 
-/// Asks before metadata are replaced that DRBD wrote, but that cannot be used here.
+/// Asks for confirmation before overwriting DRBD metadata that Plinth cannot use.
 fn confirm_unusable(work: &mut Work<'_, '_>, layout: &Layout) -> Result<(), Stop> {
     let block = work.device.read(layout.superblock, BLOCK_BYTES)?;
     let kind = match Superblock::decode(&block, work.place, work.device.bytes) {
@@ -91,7 +91,7 @@ fn replace(work: &mut Work<'_, '_>, found: &Found, stripes: Stripes) -> Result<(
     ))
 }
 
-/// Asks before something is overwritten that looks like data, and refuses where data would be lost for certain.
+/// Asks for confirmation before overwriting what looks like data, and refuses if data would certainly be lost.
 pub fn spare_data(work: &mut Work<'_, '_>, layout: &Layout) -> Result<(), Stop> {
     let contents = look(&work.device.read(0, LOOKED_AT_BYTES)?);
     let Layout { superblock, log, bitmap, .. } = *layout;

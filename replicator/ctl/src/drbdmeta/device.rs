@@ -1,4 +1,4 @@
-//! The device or file that has the metadata.
+//! The device or file that holds the metadata.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tool::Stop;
 
 use super::code;
 
-/// Threads that read a disk which was detached just now close it once it has answered them.
+/// How long to wait for a just-detached disk to be released. Reader threads close it only after their requests complete.
 const LETTING_GO: Duration = Duration::from_millis(500);
 
 pub struct Device {
@@ -23,7 +23,7 @@ pub struct Device {
     _closed: Closed,
 }
 
-/// After `blocks`: whoever opens a remote disk next finds it given back.
+/// Dropped after `blocks`. Waits until a remote disk is closed, so that the next user can open it.
 struct Closed;
 
 impl Drop for Closed {
@@ -33,12 +33,12 @@ impl Drop for Closed {
 }
 
 impl Device {
-    /// Opens it, or the index `place` of it, for this command alone: what is mounted, or a daemon's, is refused.
+    /// Opens the device, or its slot `place`, exclusively. Fails if it is mounted or in use by a daemon.
     pub fn open(path: &str, place: Place, write: bool) -> Result<Device, Stop> {
         Device::open_as(path, place, if write { Access::Write } else { Access::Read })
     }
 
-    /// Opens it to be read beside whoever uses it.
+    /// Opens the device for reading, even if it is in use.
     pub fn look_at(path: &str) -> Result<Device, Stop> {
         Device::open_as(path, Place::Internal, Access::Inspect)
     }
@@ -54,7 +54,7 @@ impl Device {
         };
         let opened = Device::of(path, Arc::clone(&device))?;
         if access == Access::Write {
-            // This may be the daemon's process, which remembers that the disk failed.
+            // This may run in the daemon's process, which remembers earlier failures of the disk.
             local_disk::reset_errors(&*device, file.as_ref(), &opened.blocks)
                 .map_err(|e| opened.failed("flush", 0, &e))?;
         }
@@ -83,7 +83,7 @@ impl Device {
         self.blocks.flush().map_err(|e| self.failed("flush", 0, &e))
     }
 
-    /// Does the steps; gives how many bits they set that were not.
+    /// Executes the steps and returns the number of newly set bits.
     pub fn change(&self, steps: &[Step]) -> Result<u64, Stop> {
         let mut set = 0;
         for step in steps {

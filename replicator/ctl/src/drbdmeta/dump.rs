@@ -6,10 +6,10 @@ use tool::{Stop, time};
 
 use super::Work;
 
-/// Bytes that are read at a time.
+/// The size of each read.
 const READ_BYTES: u64 = 1 << 20;
 
-/// Prints the metadata; those of a device that has grown from where they were.
+/// Prints the metadata. If the device has grown, reads it from the former location.
 pub fn dump(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
     let (found, remark) = match work.find_moved().filter(|_| work.find_in(work.device.bytes).is_err()) {
         Some((found, bytes)) => (found, remark(work, bytes)),

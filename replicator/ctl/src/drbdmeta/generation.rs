@@ -1,4 +1,4 @@
-//! Data generations, and what the disk is worth.
+//! Commands for the generation identifiers and the disk state.
 
 use replicator_ondisk::{Flags, Superblock};
 use tool::Stop;

@@ -1,4 +1,4 @@
-//! The size that a device had when its metadata were written last: after it grew, they are found there.
+//! Records a device's size when its metadata was last written, so that the metadata can be found after the device grows.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -10,10 +10,10 @@ use tool::Terminal;
 
 use super::device::Device;
 
-/// Bytes of a record.
+/// Maximum size of a record.
 const RECORD_BYTES_MAX: u64 = 8192;
 
-/// The minor of the DRBD device; -1 where none was named.
+/// The minor number of the DRBD device, or -1 if none was given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Minor(i64);
 
@@ -42,18 +42,18 @@ impl Minor {
         root.join(format!("/var/lib/drbd/drbd-minor-{}.lkbd", self.0))
     }
 
-    /// The size of a device that is in use, whose metadata are where they belong.
+    /// Records the size of a device that is in use and whose metadata is at the expected location.
     pub fn keep(self, root: &Root, device: &str, bytes: u64) -> io::Result<()> {
         let path = self.path(root);
         let line = format!("{bytes}\t{device}\n");
-        // What else stands there is still right.
+        // The rest of the record is still valid.
         if fs::read_to_string(&path).is_ok_and(|old| old.starts_with(&line)) {
             return Ok(());
         }
         write(&path, &line)
     }
 
-    /// What is remembered of this device.
+    /// The recorded size of this device.
     pub fn known_size(self, t: &Terminal<'_>, device: &str) -> Option<u64> {
         let path = self.path(&t.root);
         let is_small = fs::metadata(&path).is_ok_and(|m| m.len() <= RECORD_BYTES_MAX);
@@ -62,7 +62,7 @@ impl Minor {
         size.parse().ok().filter(|_| name == device)
     }
 
-    /// Without a record the device works as well, until it grows: whoever may not write one is told.
+    /// Records the size. A write failure is only a warning, because the record is not needed until the device grows.
     pub fn remember(self, t: &mut Terminal<'_>, device: &Device, uuid: u64) {
         let path = self.path(&t.root);
         let uuid = if uuid == 0 { String::new() } else { format!("uuid:\t{uuid:016X}\n") };

@@ -1,4 +1,4 @@
-//! `drbdmeta`: makes, shows and changes the metadata of a device or image file, while nobody has it attached.
+//! `drbdmeta`: creates, shows and changes the metadata of a device or image file that is not attached.
 
 pub mod contents;
 mod create;
@@ -19,17 +19,17 @@ use tool::{Given, Stop, Terminal};
 use device::Device;
 pub use known::Minor;
 
-/// Exit codes of DRBD's tool.
+/// The exit codes of DRBD's drbdmeta.
 mod code {
-    /// No metadata, or not what was asked for.
+    /// There is no metadata, or it is not as required.
     pub const NO: i32 = 1;
     /// `outdate` of an inconsistent disk.
     pub const INCONSISTENT: i32 = 5;
-    /// A value that cannot be.
+    /// An invalid value.
     pub const VALUE: i32 = 10;
-    /// A command line or device that cannot be used.
+    /// An invalid command line or an unusable device.
     pub const USAGE: i32 = 20;
-    /// Something that has to be done by other commands.
+    /// The operation requires other commands.
     pub const ELSEWHERE: i32 = 30;
     /// Data would be lost.
     pub const DATA: i32 = 40;
@@ -81,18 +81,18 @@ Options:
     --help                    Prints this
 ";
 
-/// What the commands work on.
+/// The context of a command.
 struct Work<'a, 't> {
     t: &'a mut Terminal<'t>,
     given: &'a Given,
-    /// As it was typed.
+    /// The command line as typed.
     line: String,
     minor: Minor,
     device: Device,
     place: Place,
 }
 
-/// Metadata that are there.
+/// Existing metadata.
 #[derive(Clone, Copy, Debug)]
 struct Found {
     superblock: Superblock,
@@ -133,7 +133,7 @@ static COMMANDS: &[Command] = &[
     writes("invalidate", generation::invalidate),
 ];
 
-/// Notes the size of a device's disk, by which internal metadata are found after it grew. The disk may be in use.
+/// Records the size of a device's disk, so that internal metadata can be found after the disk grows. The disk may be in use.
 pub fn remember_size(minor: u32, disk: &str, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let device = Device::look_at(disk)?;
     let layout = Layout::new(Place::Internal, device.bytes, Stripes::default());
@@ -142,13 +142,13 @@ pub fn remember_size(minor: u32, disk: &str, t: &mut Terminal<'_>) -> Result<(),
     let minor = Minor::from(minor);
     match found {
         Some((superblock, _)) => minor.remember(t, &device, superblock.device_uuid),
-        // They are elsewhere, and stay there.
+        // The metadata is external and does not move.
         None => minor.forget(t),
     }
     Ok(())
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let Some(given) = Given::read(args, &GRAMMAR, t) else {
         t.complain(USAGE);
@@ -206,7 +206,7 @@ fn start(args: &[String], given: &Given, t: &mut Terminal<'_>) -> Result<i32, St
 }
 
 impl Work<'_, '_> {
-    /// The metadata where they belong.
+    /// Reads the metadata at its expected location.
     fn find(&self) -> Result<Found, Stop> {
         create::layout(self, Stripes::default())?;
         self.find_in(self.device.bytes).map_err(|why| {
@@ -218,9 +218,9 @@ impl Work<'_, '_> {
         })
     }
 
-    /// Those of a device that had `bytes`.
+    /// Reads the metadata as if the device had the size `bytes`.
     fn find_in(&self, bytes: u64) -> Result<Found, String> {
-        // Where the superblock is does not depend on the stripes.
+        // The superblock's offset does not depend on the stripes.
         let layout = Layout::new(self.place, bytes, Stripes::default()).map_err(|e| e.to_string())?;
         let block = self.device.read(layout.superblock, 4096).map_err(|stop| stop.message)?;
         let (superblock, layout) =
@@ -228,7 +228,7 @@ impl Work<'_, '_> {
         Ok(Found { superblock, layout })
     }
 
-    /// Internal metadata at the end that the device had when it was seen last.
+    /// Looks for internal metadata at the end of the device's last recorded size.
     fn find_moved(&self) -> Option<(Found, u64)> {
         if self.place != Place::Internal {
             return None;
@@ -237,7 +237,7 @@ impl Work<'_, '_> {
         Some((self.find_in(bytes).ok()?, bytes))
     }
 
-    /// Writes another superblock in the place of one.
+    /// Replaces the superblock.
     fn replace(&mut self, found: &Found, superblock: Superblock) -> Result<(), Stop> {
         self.device.write(found.layout.superblock, &superblock.encode(&found.layout))?;
         self.device.flush()?;
@@ -245,7 +245,7 @@ impl Work<'_, '_> {
         Ok(())
     }
 
-    /// Keeps the device's size, by which its metadata are found after it grew.
+    /// Records the device's size, so that its metadata can be found after it grows.
     fn remember(&mut self, superblock: &Superblock) {
         match self.place {
             Place::Internal => self.minor.remember(self.t, &self.device, superblock.device_uuid),
@@ -253,7 +253,7 @@ impl Work<'_, '_> {
         }
     }
 
-    /// Asks for a `yes`. What cannot be undone does not go on without it.
+    /// Prompts for `yes`, which irreversible operations require.
     fn confirm(&mut self, question: &str) -> Result<(), Stop> {
         self.t.complain(&format!("\n{question}\n"));
         if self.given.has('f') {
@@ -268,7 +268,7 @@ impl Work<'_, '_> {
     }
 }
 
-/// The block at which a superblock at `place` of the disk `path` would be, and the disk's size. It is read beside whoever uses the disk.
+/// Returns the block that would hold the superblock for `place` on the disk `path`, and the disk's size. The disk may be in use.
 ///
 /// # Errors
 /// The disk cannot be read, or is too small.

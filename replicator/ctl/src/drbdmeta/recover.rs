@@ -1,4 +1,4 @@
-//! `apply-al` and `check-resize`: what has to be done before a device is attached.
+//! `apply-al` and `check-resize`, which prepare metadata before a device is attached.
 
 use replicator_ondisk::change::{recover, relocate};
 use replicator_ondisk::log::replay;
@@ -7,7 +7,7 @@ use tool::Stop;
 
 use super::{Found, Work, code, size};
 
-/// Puts what the activity log names into the bitmap. Metadata of a device that has grown go to its end as well.
+/// Applies the activity log to the bitmap. If the device has grown, also moves the metadata to its new end.
 pub fn apply(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
     if let Ok(found) = work.find_in(work.device.bytes) {
         let clean = apply_to(work, &found)?;
@@ -44,7 +44,7 @@ fn apply_to(work: &mut Work<'_, '_>, found: &Found) -> Result<Found, Stop> {
     Ok(Found { superblock: recovery.clean, layout: found.layout })
 }
 
-/// Moves internal metadata of a device that has grown to its end.
+/// Moves the internal metadata of a device that has grown to its new end.
 pub fn check_resize(work: &mut Work<'_, '_>) -> Result<i32, Stop> {
     if work.place != Place::Internal {
         return Err(Stop::new(code::NO, "only internal metadata have to move when the device grows"));

@@ -11,11 +11,11 @@ use tool::{Stop, Terminal};
 use super::device::Device;
 use super::{Work, code, create};
 
-/// Bytes of a dump that does not come from a file, and is kept in memory.
+/// Maximum size of a dump that is not a regular file and must be buffered in memory.
 const PIPED_BYTES_MAX: u64 = 64 << 20;
 const WORDS: u64 = BLOCK_BYTES / 8;
 
-/// A dump that can be read twice: first whole, so that a bad one changes nothing.
+/// A dump that can be read twice. The first pass validates it, so that an invalid dump changes nothing.
 enum Text {
     File(File),
     Memory(Vec<u8>),
@@ -39,7 +39,7 @@ impl Text {
         Ok(Text::Memory(bytes))
     }
 
-    /// Reads it from its begin. One that cannot be read ends early, which is no dump.
+    /// Parses from the start. A read error truncates the input, which makes the dump invalid.
     fn dump(&mut self) -> Result<Dump<Box<dyn Iterator<Item = u8> + '_>>, Stop> {
         let bytes: Box<dyn Iterator<Item = u8> + '_> = match self {
             Text::Memory(bytes) => Box::new(bytes.iter().copied()),
@@ -51,7 +51,7 @@ impl Text {
         Dump::new(bytes).map_err(bad)
     }
 
-    /// Reads all of it.
+    /// Validates the whole dump.
     fn check(&mut self) -> Result<(), Stop> {
         let mut dump = self.dump()?;
         while dump.next_words().map_err(bad)?.is_some() {}
@@ -113,7 +113,7 @@ struct BitmapWriter<'a> {
     device: &'a Device,
     at: u64,
     end: u64,
-    /// Of the block that is not full yet.
+    /// The words of the current, incomplete block.
     words: Vec<u64>,
     is_cut: bool,
 }
@@ -158,7 +158,7 @@ impl<'a> BitmapWriter<'a> {
         Ok(())
     }
 
-    /// What the dump did not say is zero. Whether it said too much.
+    /// Zeroes the rest of the bitmap. Returns whether the dump's bitmap was truncated.
     fn finish(mut self) -> Result<bool, Stop> {
         if !self.words.is_empty() {
             self.words.resize(WORDS as usize, 0);

@@ -4,7 +4,7 @@ use tool::Stop;
 
 use super::code;
 
-/// A number with `s` (sectors), `k`, `m`, `g` or `t` behind it; without one, it counts `unit` bytes.
+/// Parses a number with the suffix `s` (sectors), `k`, `m`, `g` or `t`. Without a suffix, the number is in units of `unit` bytes.
 pub fn parse(text: &str, unit: u64) -> Result<u64, Stop> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = match &text[digits.len()..] {
@@ -22,7 +22,7 @@ pub fn parse(text: &str, unit: u64) -> Result<u64, Stop> {
     bytes.ok_or_else(|| Stop::new(code::USAGE, format!("'{text}' is no size, such as 64, 64k or 1M")))
 }
 
-/// So many KiB, in the words of DRBD.
+/// Formats a number of KiB as DRBD does.
 pub fn text(mut kib: u64) -> String {
     let mut units = ["KB", "MB", "GB", "TB"].into_iter();
     let mut unit = units.next().unwrap_or_default();

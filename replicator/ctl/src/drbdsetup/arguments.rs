@@ -1,22 +1,22 @@
-//! The command line: `drbdsetup COMMAND ARGUMENT... OPTION...`, or with the device before the command, as scripts for 8.3 have it.
+//! Command-line parsing: `drbdsetup COMMAND ARGUMENT... OPTION...`, or with the device before the command, as in scripts for 8.3.
 
 use replicator_conf::options::{Kind, Unit, number};
 use replicator_conf::{Address, Family};
 
 use super::command::{self, Command, Takes};
 
-/// What was given.
+/// The parsed command line.
 #[derive(Debug)]
 pub(super) struct Given {
     pub command: &'static Command,
-    /// As many as the command takes at least.
+    /// Contains all arguments that the command requires.
     pub arguments: Vec<String>,
-    /// Options with their values; a switch has `yes` or `no`.
+    /// Options with their values; `yes` or `no` for a boolean option.
     pub options: Vec<(&'static str, String)>,
 }
 
 impl Given {
-    /// Reads `words`, which begin with the command.
+    /// Parses `words`, which start with the command.
     pub fn read(words: &[String]) -> Result<Given, String> {
         let [name, rest @ ..] = words else { return Err("there is no command".into()) };
         let (command, mut given) = match (command::find(name), rest) {
@@ -48,7 +48,7 @@ impl Given {
         if arguments.len() > wanted {
             return Err(format!("Excess arguments: {}", arguments.split_off(wanted).join(" ")));
         }
-        // Where one resource may be named, none stands for all.
+        // An omitted optional resource means all resources.
         let optional = matches!(
             command.arguments,
             [super::command::Argument::ResourceOrAll | super::command::Argument::Any]
@@ -64,22 +64,22 @@ impl Given {
         self.options.iter().rfind(|(own, _)| *own == name).map(|(_, value)| value.as_str())
     }
 
-    /// Whether a switch is on.
+    /// Whether a boolean option is enabled.
     pub fn has(&self, name: &str) -> bool {
         self.option(name).is_some_and(|value| value != "no")
     }
 
-    /// A number of sectors; 0 where it is not there.
+    /// An option's value in sectors, or 0 if it is not set.
     pub fn sectors(&self, name: &str) -> u64 {
         self.option(name).and_then(|text| number(text, Unit::Sectors)).unwrap_or_default()
     }
 
-    /// The argument at that place.
+    /// The argument at index `at`.
     pub fn argument(&self, at: usize) -> &str {
         self.arguments.get(at).map_or("", String::as_str)
     }
 
-    /// The device at that place.
+    /// The minor number in the argument at index `at`.
     pub fn minor(&self, at: usize) -> Result<u32, String> {
         let text = self.argument(at);
         let unknown = || format!("Cannot determine minor device number of device '{text}'");
@@ -94,7 +94,7 @@ pub(super) fn minor(text: &str) -> Option<u32> {
     number.parse().ok().filter(|minor| digits && *minor <= replicator_conf::options::MINOR_MAX)
 }
 
-/// Nobody knows the command `name`.
+/// The error for an unknown command.
 pub(super) fn unknown(name: &str) -> String {
     let hint = base::nearest(name, command::COMMANDS.iter().map(|command| command.name));
     let hint = hint.map_or("drbdsetup help has all".to_owned(), |near| format!("is it {near}?"));
@@ -129,7 +129,7 @@ fn option(
     let value = match (takes, value) {
         (Takes::Nothing, Some(_)) => return Err(format!("--{name} stands alone, without =")),
         (Takes::Nothing, None) | (Takes::Value(Kind::Switch { .. }), None) => "yes".to_owned(),
-        // A flag of 8.3 that has a value since.
+        // A flag in 8.3, which has taken a value since then.
         (Takes::Text, None) if name == "wait-after-sb" => "yes".to_owned(),
         (_, Some(value)) => value.to_owned(),
         (_, None) => next().ok_or_else(|| format!("--{name} needs something behind it"))?,
@@ -141,7 +141,7 @@ fn option(
     Ok((name, value))
 }
 
-/// `ipv4:10.0.0.1:7789`, `ipv6:[::1]:7789`, or without the family and the port.
+/// Parses `ipv4:10.0.0.1:7789` or `ipv6:[::1]:7789`. The family and the port are optional.
 pub(super) fn address(text: &str) -> Result<Address, String> {
     let wrong = || format!("{text}: an address such as ipv4:10.0.0.1:7789 or ipv6:[fd00::1]:7789 is right");
     let families = [Family::Ipv4, Family::Ipv6, Family::Ssocks, Family::Sdp];
@@ -155,13 +155,13 @@ pub(super) fn address(text: &str) -> Result<Address, String> {
     let fits = match ip.parse::<std::net::IpAddr>() {
         Ok(std::net::IpAddr::V6(_)) => family == Family::Ipv6,
         Ok(std::net::IpAddr::V4(_)) => family != Family::Ipv6,
-        // With the interface behind it.
+        // An IPv6 address with a zone.
         Err(_) => family == Family::Ipv6 && ip.contains('%'),
     };
     fits.then(|| Address { family, ip: ip.to_owned(), port }).ok_or_else(wrong)
 }
 
-/// Where an address has none.
+/// The default port.
 const PORT: u16 = 7788;
 
 #[cfg(test)]

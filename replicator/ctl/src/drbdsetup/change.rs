@@ -1,4 +1,4 @@
-//! What a command line asks the node to do.
+//! Translates a command line into a request to the node.
 
 use replicator_conf::MetaDisk;
 use replicator_conf::options::{DiskOptions, NetOptions, ResourceOptions, WrongValue};
@@ -7,7 +7,6 @@ use tool::Terminal;
 
 use super::arguments::{Given, address};
 
-/// The request.
 pub(super) fn request(given: &Given, t: &mut Terminal<'_>) -> Result<Request, String> {
     let name = given.command.name;
     let resource = || given.argument(0).to_owned();
@@ -118,7 +117,7 @@ fn action(given: &Given, t: &mut Terminal<'_>) -> Result<Action, String> {
     })
 }
 
-/// Sets options of drbd.conf; those of the command itself are none of them.
+/// Sets the drbd.conf options. The command's own options are ignored.
 fn set(given: &Given, mut set: impl FnMut(&str, &str) -> Result<(), WrongValue>) -> Result<(), String> {
     given
         .options

@@ -1,8 +1,8 @@
-//! The commands, in one table: what each takes, and what it is for.
+//! The table of drbdsetup commands, with their arguments and descriptions.
 
 use replicator_conf::options::{Kind, Section, Unit};
 
-/// An argument. `all` stands for each resource where one may.
+/// A positional argument. If `all` is allowed, it means every resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Argument {
     Minor,
@@ -17,13 +17,13 @@ pub(super) enum Argument {
     Remote,
 }
 
-/// What follows an option.
+/// The kind of value that an option takes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Takes {
     Nothing,
     /// An address.
     Address,
-    /// Any text; its limits are those of whoever reads it.
+    /// Any text. The code that uses it validates it.
     Text,
     Value(Kind),
 }
@@ -33,24 +33,24 @@ pub(super) enum Takes {
 pub(super) struct Command {
     pub name: &'static str,
     pub arguments: &'static [Argument],
-    /// Options of its own.
+    /// Options specific to this command.
     pub own: &'static [(&'static str, Takes)],
-    /// The options of that section of drbd.conf.
+    /// The drbd.conf section whose options the command also accepts.
     pub section: Option<Section>,
     pub about: &'static str,
 }
 
 impl Command {
-    /// Changes options of what is there.
+    /// Whether the command changes the options of an existing object.
     pub fn is_change(&self) -> bool {
         self.name.ends_with("-options")
     }
 
-    /// Its options in their order.
+    /// The command's options, in order.
     pub fn options(&self) -> impl Iterator<Item = (&'static str, Takes)> + '_ {
         let section = self.section.map_or(&[][..], Section::options);
         let changes = self.is_change();
-        // They are for the moment at which the disk is attached.
+        // These options apply only when the disk is attached.
         let counts = move |name: &str| !(changes && matches!(name, "size" | "max-bio-bvecs"));
         let more = section.iter().filter(move |spec| counts(spec.name));
         self.own.iter().copied().chain(more.map(|spec| (spec.name, Takes::Value(spec.kind))))
@@ -171,7 +171,7 @@ pub(super) const COMMANDS: &[Command] = &[
     command("udev", &[Minor], "Names of a device's links, for udev"),
 ];
 
-/// The command of that name.
+/// Looks up a command by name.
 pub(super) fn find(name: &str) -> Option<&'static Command> {
     COMMANDS.iter().find(|command| command.name == name)
 }

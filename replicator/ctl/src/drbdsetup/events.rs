@@ -1,4 +1,4 @@
-//! `events2` and `events`: what there is, and then every change, for as long as somebody reads.
+//! `events2` and `events`: print the current state and then every change, until the reader closes the output.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -11,7 +11,7 @@ use tool::{Terminal, output};
 use super::arguments::{Given, minor};
 use crate::node::{self, Refused};
 
-/// Between two tries to reach a daemon that restarts.
+/// Delay between attempts to reach a restarting daemon.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// `events2`
@@ -52,17 +52,17 @@ fn line(at_us: u64, timestamps: bool, text: &str) -> String {
     )
 }
 
-/// Seconds since 1970 at which it would be so late in Greenwich.
+/// The Unix time that `t` would be if it were UTC.
 fn as_if_utc(t: &Local) -> i64 {
-    // Years that begin in March have their odd day at the end.
+    // Starting the year in March puts the leap day at its end.
     let (month, year) = if t.month > 2 { (t.month - 3, t.year) } else { (t.month + 9, t.year - 1) };
     let days =
         year * 365 + year / 4 - year / 100 + year / 400 + i64::from((month * 153 + 2) / 5 + t.day) - 719_469;
     days * 86_400 + i64::from(t.hour * 3600 + t.minute * 60 + t.second)
 }
 
-/// Gives `heard` what there is, and then, unless `once`, everything that happens until nobody reads any more. A daemon that restarts is
-/// waited for; then everything is told anew.
+/// Passes the current state to `heard` and then, unless `once` is set, every event until the output is closed. If the daemon
+/// restarts, waits for it and reports the full state again.
 fn listen(
     once: bool,
     t: &mut Terminal<'_>,

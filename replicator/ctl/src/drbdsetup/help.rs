@@ -1,4 +1,4 @@
-//! Texts about the commands, for people and, as XML, for programs.
+//! Command help, as text and as XML for programs.
 
 use std::fmt::Write;
 
@@ -9,10 +9,10 @@ use super::arguments::unknown;
 use super::command::{self, Argument, COMMANDS, Command, Takes};
 use crate::node::OTHER;
 
-/// Columns of a synopsis.
+/// The width of a synopsis.
 const COLUMNS: usize = 80;
 
-/// `help` and `xml-help`, with the command that they are about.
+/// Runs `help` or `xml-help` for the command in `about`.
 pub(super) fn run(as_xml: bool, about: &[String], t: &mut Terminal<'_>) -> i32 {
     match about.first().map(|name| (name, command::find(name))) {
         Some((_, Some(command))) => {
@@ -34,7 +34,7 @@ pub(super) fn run(as_xml: bool, about: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-/// An argument as it is called in messages.
+/// An argument's name in messages.
 pub(super) fn name(argument: Argument) -> &'static str {
     match argument {
         Argument::Minor => "minor",
@@ -50,7 +50,7 @@ pub(super) fn name(argument: Argument) -> &'static str {
     }
 }
 
-/// All commands.
+/// Lists all commands.
 pub(super) fn all() -> String {
     let mut out = String::from(
         "Usage: drbdsetup COMMAND ARGUMENT... [OPTION...]\n\nA minor is 0, minor-0 or /dev/drbd0.\n\nCommands:\n",
@@ -125,7 +125,7 @@ fn xml(command: &Command) -> String {
     out
 }
 
-/// What kind of an option it is, and its limits.
+/// An option's XML type and limits.
 fn described(name: &str, takes: Takes) -> (&'static str, Vec<(&'static str, String)>) {
     let kind = match takes {
         Takes::Nothing => return ("flag", Vec::new()),
@@ -148,7 +148,7 @@ fn described(name: &str, takes: Takes) -> (&'static str, Vec<(&'static str, Stri
         }
         Kind::Number { min, max, default, unit } => {
             let (prefix, unit) = match unit {
-                // Stock names no unit there.
+                // Stock drbdsetup prints no unit for these options.
                 Unit::KibPerSecond if name == "al-stripe-size-kB" => ("k", ""),
                 Unit::One(_) if matches!(name, "rs-discard-granularity" | "socket-check-timeout") => {
                     ("1", "")

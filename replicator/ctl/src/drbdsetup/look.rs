@@ -1,4 +1,4 @@
-//! What the node says of its resources, as text.
+//! Prints the state of the node's resources.
 
 use std::io::IsTerminal;
 
@@ -11,7 +11,7 @@ use super::arguments::{Given, minor};
 use super::usage;
 use crate::node::{self, Refused, find};
 
-/// Resources that there are, or the one that was named.
+/// The named resource, or all resources.
 fn chosen(given: &Given, t: &Terminal<'_>) -> Result<Vec<Resource>, Refused> {
     let mut all = node::view(t)?;
     if let Some(name) = given.arguments.first().filter(|name| *name != "all") {
@@ -43,7 +43,7 @@ pub(super) fn status(given: &Given, t: &mut Terminal<'_>) -> Result<(), Refused>
     Ok(())
 }
 
-/// States that are as they should be are green, those that are not are red, and what may become one or the other is yellow.
+/// Colors healthy states green, bad states red and transitional states yellow.
 fn colored(text: &str) -> String {
     let color = |word: &str| match word.split_once(':')? {
         ("role" | "disk" | "peer-disk" | "connection" | "replication", state) => match state {
@@ -73,7 +73,7 @@ pub(super) fn for_shells(given: &Given, t: &mut Terminal<'_>) -> Result<(), Refu
     {
         return node::ask(&Request::Device { minor: number, action: Action::ShStatus }, t);
     }
-    // A resource that is not there has nothing to say: what the shell knew before stays.
+    // A missing resource prints nothing, so the shell's variables keep their values.
     for resource in all.iter().filter(|resource| name.is_none_or(|name| resource.name == *name)) {
         resource.volumes.iter().for_each(|v| t.print(&show::shell(&resource.name, v)));
     }

@@ -1,4 +1,4 @@
-//! `drbdsetup`: single calls to the node's replicator, with the arguments, texts and exit codes of 8.4.
+//! `drbdsetup`: individual calls to the node's replicator, with the arguments, output and exit codes of DRBD 8.4.
 //!
 //! ```text
 //!   arguments ─▶ command ─┬─▶ change: a request, as drbdadm makes them, too
@@ -21,7 +21,7 @@ use self::arguments::Given;
 use crate::node::{OTHER, Refused};
 use crate::wait::Wait;
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let words = args.get(1..).unwrap_or_default();
     match words {
@@ -51,7 +51,7 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-/// A command line that says nothing.
+/// The error for an invalid command line.
 fn usage(why: String) -> Refused {
     Stop::new(OTHER, why).into()
 }

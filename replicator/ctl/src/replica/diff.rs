@@ -1,4 +1,4 @@
-//! `plinth replica diff`: what was written on this node since its data and the peer's parted, and on the other one.
+//! `plinth replica diff`: lists what this node and its peer have written since their data diverged.
 
 use std::fmt::Write;
 use std::fs::File;
@@ -8,10 +8,10 @@ use replicator_engine::api::{Bytes, DIFF, Wanted, Written};
 use serde::Serialize;
 use tool::{SLOW, Stop, Table, Terminal, size};
 
-/// Bytes of the other node's list that are read: more than any node writes.
+/// Maximum size of the other node's list. No node produces a larger one.
 const LIST_BYTES_MAX: u64 = 64 << 20;
 
-/// Who wrote a part of a device.
+/// Which node wrote a range of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum By {
@@ -51,7 +51,7 @@ struct Compared {
     ranges: Vec<Part>,
 }
 
-/// Reads `RESOURCE[/VOLUME]`.
+/// Parses `RESOURCE[/VOLUME]`.
 pub(super) fn wanted(text: &str) -> Result<Wanted, String> {
     if text.starts_with('/') {
         return Err("a resource is named, as r0, or r0/1 for one of its volumes, and no device".to_owned());
@@ -102,7 +102,7 @@ pub(super) fn run(
     Ok(0)
 }
 
-/// The other node's list: `-` is standard input.
+/// Reads the other node's list. `-` means standard input.
 fn read_list(from: &str, t: &mut Terminal<'_>) -> Result<Vec<Written>, Stop> {
     let mut text = Vec::new();
     let limit = LIST_BYTES_MAX + 1;
@@ -121,7 +121,7 @@ fn read_list(from: &str, t: &mut Terminal<'_>) -> Result<Vec<Written>, Stop> {
     Ok(serde_json::from_slice(&text).map_err(wrong)?)
 }
 
-/// Ranges in order, without what lies behind `end`, and one where several meet.
+/// Sorts the ranges, clips them at `end`, and merges those that overlap or touch.
 fn tidy(ranges: &[Bytes], end: u64) -> Vec<Bytes> {
     let mut sorted: Vec<(u64, u64)> = ranges
         .iter()
@@ -139,11 +139,11 @@ fn tidy(ranges: &[Bytes], end: u64) -> Vec<Bytes> {
     tidy
 }
 
-/// Who wrote what.
+/// Determines which node wrote each range.
 fn compare(own: &Written, other: &Written) -> Result<Compared, String> {
-    // A node that was never written to alone still has the generation that both had.
+    // A node that was never written to while disconnected still has the common generation.
     let has_parted = |w: &Written| w.parted_from.bytes().any(|digit| digit != b'0');
-    // Two nodes never begin the same one.
+    // Two nodes never start the same generation.
     if has_parted(own) && own.generation == other.generation {
         return Err(format!(
             "this is the list of this node itself: `plinth replica diff --json {}` has to run on the other one",
@@ -159,7 +159,7 @@ fn compare(own: &Written, other: &Written) -> Result<Compared, String> {
     }
     let listed_to = own.listed_to.min(other.listed_to);
     let lists = [&own.ranges, &other.ranges].map(|ranges| tidy(ranges, listed_to));
-    // At each place where one of them begins or ends, who wrote may change.
+    // The writer can change only at the start or end of a range.
     let edges = |(list, who): (&Vec<Bytes>, usize)| {
         let edge = move |range: &Bytes| [(range.offset, who, true), (range.offset + range.bytes, who, false)];
         list.iter().flat_map(edge).collect::<Vec<_>>()

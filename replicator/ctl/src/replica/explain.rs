@@ -1,10 +1,10 @@
-//! Why a device is as it is, and what to do about it, in sentences.
+//! Explains in sentences why a device is in its state and what to do about it.
 
 use replicator_engine::api::{PeerWas, Resource, Suspension, Volume};
 use replicator_wire::{ConnectionState as Conn, DiskState as Disk, Role};
 use tool::time;
 
-/// Sentences about a resource: its connection first, then each device.
+/// Explains a resource: first its connection, then each device.
 pub fn explain(r: &Resource) -> Vec<String> {
     let name = &r.name;
     if r.volumes.is_empty() {
@@ -42,7 +42,7 @@ pub fn explain(r: &Resource) -> Vec<String> {
     said
 }
 
-/// Devices whose first sync was left out.
+/// Explains the devices whose initial sync was skipped.
 fn uncompared(r: &Resource) -> impl Iterator<Item = String> {
     r.volumes.iter().filter(|v| v.is_uncompared).map(|v| {
         format!(
@@ -53,7 +53,7 @@ fn uncompared(r: &Resource) -> impl Iterator<Item = String> {
     })
 }
 
-/// Two primaries that are allowed for now.
+/// Explains a temporary allowance for two primaries.
 fn lent(r: &Resource) -> Option<String> {
     let (name, loan) = (&r.name, r.connection.as_ref()?.two_primaries_lent?);
     let since = time::iso(loan.since);
@@ -72,7 +72,7 @@ fn lent(r: &Resource) -> Option<String> {
     })
 }
 
-/// Ends that leave open whether the peer is still there.
+/// Disconnect reasons that do not show whether the peer is still running.
 const LOST: [&str; 4] = ["the connection ended", "in time", "Connection refused", "timed out"];
 
 fn connection(r: &Resource) -> String {
@@ -93,7 +93,7 @@ fn connection(r: &Resource) -> String {
              whose changes are to go: `drbdadm secondary {name}` and `drbdadm connect --discard-my-data {name}` there, and \
              `drbdadm connect {name}` on the other one. What goes stays readable there: `plinth replica kept`."
         ),
-        // Somebody was there, or the cluster's files say more.
+        // A peer answered, or the cluster's files give a more specific reason.
         state if state < Conn::Connected && !why.is_empty() && !LOST.iter().any(|words| says(words)) => {
             format!(
                 "{name} waits for its peer at {}; this node listens at {}.{why} It is tried again.",
@@ -120,7 +120,7 @@ fn device(r: &Resource, v: &Volume) -> Vec<String> {
     if behind > 0 && v.state.connection < Conn::Connected {
         let size = tool::size::text(behind);
         let then = match v.state.connection {
-            // Perhaps it is refused.
+            // The next connection may be refused.
             Conn::StandAlone => "A connection that both agree on copies them",
             _ => "The next connection copies them",
         };

@@ -1,4 +1,4 @@
-//! `plinth replica kept`: data that were given up after a split brain, and are still there.
+//! `plinth replica kept`: divergence snapshots, which retain data that was discarded after a split brain.
 
 use clap::Subcommand;
 use replicator_engine::api::{DROP, Drop, KEPT, KeptVersion, KeptVersions};
@@ -20,7 +20,7 @@ pub(super) enum Command {
     },
 }
 
-/// What this node keeps.
+/// This node's snapshots.
 pub(super) fn all(t: &Terminal<'_>) -> Result<KeptVersions, Stop> {
     Ok(control::Client::connect_to_view(&t.root)?.call(KEPT, &(), QUICK)?)
 }
@@ -36,7 +36,7 @@ pub(super) fn run(command: Option<&Command>, json: bool, t: &mut Terminal<'_>) -
     Ok(0)
 }
 
-/// The words of `plinth attach`, for a version.
+/// Attaches a snapshot with the same request as `plinth attach`.
 fn attach(id: u32, json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
     let kept = all(t)?;
     let Some(version) = kept.versions.iter().find(|version| version.id == id) else {
@@ -66,7 +66,7 @@ fn attach(id: u32, json: bool, t: &mut Terminal<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-/// What is not as it should be with a version.
+/// Describes a snapshot's state, such as missing data.
 fn state(version: &KeptVersion) -> String {
     match version {
         v if v.is_cut_off => "only what was copied".to_owned(),
@@ -99,7 +99,7 @@ fn table(kept: &KeptVersions) -> String {
     format!("{table}{problems}")
 }
 
-/// Sentences about what is kept of a resource.
+/// Explains a resource's snapshots.
 pub(super) fn explain(kept: &KeptVersions, resource: &str) -> Vec<String> {
     let of_it = kept.versions.iter().filter(|version| version.resource == resource);
     let mut said: Vec<String> = of_it

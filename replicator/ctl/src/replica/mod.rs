@@ -1,5 +1,5 @@
-//! `plinth replica`: replicated devices at a glance, how far a resync is, and why each state is as it is; after a split brain, what differs
-//! and what is kept.
+//! `plinth replica`: shows replicated devices and resync progress, and explains their states. After a split brain, it lists the
+//! differences and the divergence snapshots.
 
 mod diff;
 mod explain;
@@ -17,7 +17,7 @@ use tool::{Stop, Terminal, arguments, output};
 
 use crate::node::{self, Refused};
 
-/// The exit code where something is not as it should be.
+/// The exit code if a device is degraded.
 const DEGRADED: i32 = 3;
 
 /// Shows replicated devices, and says why they are as they are.
@@ -64,7 +64,7 @@ enum Command {
     },
 }
 
-/// Runs the command; gives its exit code.
+/// Runs the command and returns its exit code.
 pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let arguments: Arguments = match arguments(args, t) {
         Ok(arguments) => arguments,
@@ -114,11 +114,11 @@ fn watch(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, St
         let next = node::news(t).map_err(|e| Refused::from(e).stop)?.next;
         let all = find(name, t)?;
         if json {
-            // A line each time, for programs.
+            // One line per update, for programs.
             t.print(&format!("{}\n", serde_json::to_string(&all)?));
         } else {
             if std::io::IsTerminal::is_terminal(&std::io::stdout()) {
-                // To the top left, and everything from there on away.
+                // Move the cursor to the top left and clear the screen.
                 t.print("\x1b[H\x1b[J");
             }
             t.print(&table::table(&all));

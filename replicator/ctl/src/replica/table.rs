@@ -1,4 +1,4 @@
-//! Devices as a table, with a bar where something is copied or compared.
+//! A table of devices, with a progress bar for each resync or verify.
 
 use std::fmt::Write;
 
@@ -6,10 +6,10 @@ use replicator_engine::api::{Progress, Resource, Volume};
 use replicator_wire::ConnectionState as Conn;
 use tool::{Table, size, time};
 
-/// Signs in a bar.
+/// The width of a progress bar.
 const BAR: usize = 24;
 
-/// All of it.
+/// Formats the table and the progress lines.
 pub(super) fn table(all: &[Resource]) -> String {
     if all.is_empty() {
         return "no replicated devices\n".to_owned();
@@ -51,7 +51,7 @@ pub(super) fn table(all: &[Resource]) -> String {
     out
 }
 
-/// Who or what has requests wait.
+/// Describes why I/O is suspended.
 fn waiting(r: &Resource, v: &Volume) -> String {
     let mut out = String::new();
     if v.state.suspended_fencing || v.state.suspended_no_data {
