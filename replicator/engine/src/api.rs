@@ -1,4 +1,4 @@
-//! What the replicator tells of itself, as data.
+//! The replicator's status and events, as serializable data.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,20 +6,20 @@ use std::time::Duration;
 use replicator_wire::{ConnectionState, DiskState, Role, State};
 use serde::{Deserialize, Serialize};
 
-/// The operation of the control socket that answers with a [`Resource`] for each that there is. It changes nothing and has no secret.
+/// The control socket operation that returns every [`Resource`]. It is read-only and reveals no secrets.
 pub const VIEW: &str = "replicator.view";
-/// The operation that takes [`Since`] and answers with [`News`], at once or when there are some. It changes nothing either.
+/// The read-only operation that takes [`Since`] and returns [`News`], immediately or as soon as there are events.
 pub const EVENTS: &str = "replicator.events";
-/// How long an answer of [`EVENTS`] may take where nothing happens.
+/// The longest that [`EVENTS`] waits if nothing happens.
 pub const PATIENCE: Duration = Duration::from_secs(20);
-/// The operation that answers with [`crate::Kept`]: what was configured, shared secrets too.
+/// The operation that returns [`crate::Kept`]: the configuration, including shared secrets.
 pub const CONFIGURATION: &str = "replicator.configuration";
 
-/// The operation that takes [`Wanted`] and answers with a [`Written`] for each volume. It changes nothing.
+/// The read-only operation that takes [`Wanted`] and returns a [`Written`] for each volume.
 pub const DIFF: &str = "replicator.diff";
-/// The operation that answers with [`KeptVersions`]. It changes nothing either.
+/// The read-only operation that returns [`KeptVersions`].
 pub const KEPT: &str = "replicator.kept";
-/// The operation that takes [`Drop`], and deletes a kept version.
+/// The operation that takes [`Drop`] and deletes a divergence snapshot.
 pub const DROP: &str = "replicator.kept.drop";
 
 /// A resource.
@@ -27,11 +27,11 @@ pub const DROP: &str = "replicator.kept.drop";
 pub struct Resource {
     /// Its name.
     pub name: String,
-    /// Its volumes by their numbers.
+    /// Its volumes, sorted by number.
     pub volumes: Vec<Volume>,
-    /// Whom it is connected to, or is to be.
+    /// The configured connection, whether or not it is established.
     pub connection: Option<Connection>,
-    /// The handler `fence-peer` keeps the peer from being promoted, and `unfence-peer` has not let it in again.
+    /// The `fence-peer` handler has blocked the peer's promotion, and `unfence-peer` has not lifted that yet.
     #[serde(default)]
     pub has_fenced: bool,
 }
@@ -39,26 +39,26 @@ pub struct Resource {
 /// A resource's connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Connection {
-    /// Where this node listens.
+    /// The local address.
     pub local: String,
-    /// Where the peer does.
+    /// The peer's address.
     pub peer: String,
     /// A, B or C.
     pub protocol: String,
-    /// How far it is; up to [`ConnectionState::Connected`].
+    /// The connection state, at most [`ConnectionState::Connected`].
     pub state: ConnectionState,
-    /// Why the last try came to nothing, or the last connection ended.
+    /// Why the last attempt failed or the last connection ended.
     pub complaint: Option<String>,
-    /// What it is encrypted with, while it is there; none: it is plain DRBD.
+    /// The cipher of the established connection; `None` for plain DRBD.
     #[serde(default)]
     pub encryption: Option<String>,
-    /// The link takes less than users write.
+    /// Writes arrive faster than the link can carry them.
     #[serde(default)]
     pub congested: bool,
-    /// Epochs of the peer's writes that are under way.
+    /// The number of the peer's write epochs in flight.
     #[serde(default)]
     pub epochs: usize,
-    /// Two primaries are allowed, and that ends by itself.
+    /// A temporary allowance for two primaries, which expires automatically.
     #[serde(default)]
     pub two_primaries_lent: Option<Loan>,
 }
@@ -68,35 +68,36 @@ pub struct Connection {
 pub struct Volume {
     /// Its number in the resource.
     pub number: u16,
-    /// Its number on this node.
+    /// Its minor number on this node.
     pub minor: u32,
     /// Its name in the registry.
     pub device: String,
-    /// The disk below it.
+    /// The backing disk.
     pub disk: Option<String>,
-    /// Bytes that its users have.
+    /// The usable size.
     pub size_bytes: u64,
     /// Its state.
     pub state: State,
-    /// How its writes are kept in order: `flush`, `drain` or `none`.
+    /// The write ordering method: `flush`, `drain` or `none`.
     pub write_ordering: String,
-    /// What its peer was when this node had it last, before the disk was attached.
+    /// The peer's last known state from before the disk was attached.
     pub peer_was: PeerWas,
-    /// What may differ from the peer's disk; none until all of it was counted.
+    /// How much may differ from the peer's disk; `None` until the whole bitmap has been counted.
     pub out_of_sync_bytes: Option<u64>,
-    /// What was done since it was made.
+    /// Counters since the volume was created.
     pub done: Done,
-    /// What is under way.
+    /// Requests in flight.
     pub pending: Pending,
-    /// A resync or verify that runs or is paused.
+    /// The progress of a running or paused resync or verify.
     pub progress: Option<Progress>,
-    /// It was primary before its daemon restarted, and is that again once its peer has said that it has not taken over. Users wait.
+    /// The volume was primary before its daemon restarted. It becomes primary again once the peer confirms that it has not taken
+    /// over. I/O waits until then.
     #[serde(default)]
     pub asks_to_return: bool,
-    /// Those for whom requests wait (`suspend-io`).
+    /// The callers that have suspended I/O (`suspend-io`).
     #[serde(default)]
     pub suspensions: Vec<Suspension>,
-    /// An admin said that both disks have the same data, and nobody has compared them since.
+    /// An administrator declared both disks identical, and they have not been compared since.
     #[serde(default)]
     pub is_uncompared: bool,
     /// For how long the oldest request to its disk has waited, if the disk is stalled.
@@ -104,18 +105,18 @@ pub struct Volume {
     pub disk_stalled_seconds: Option<u64>,
 }
 
-/// Somebody for whom requests wait.
+/// One caller's suspension of I/O.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Suspension {
-    /// The command that asked for it.
+    /// The command that requested it.
     pub command: String,
-    /// Its process, which may be gone.
+    /// The command's process ID. The process may have exited.
     pub pid: i32,
-    /// The name and the process of whoever called the command.
+    /// The name and process ID of the command's caller.
     pub caller: Option<(String, i32)>,
-    /// Since when, in seconds since 1970.
+    /// When it started, in Unix time.
     pub since: u64,
-    /// When it ends by itself, in the same way.
+    /// When it expires, in Unix time.
     pub until: u64,
 }
 
@@ -131,27 +132,27 @@ impl fmt::Display for Suspension {
     }
 }
 
-/// Two primaries, allowed for a migration.
+/// A temporary allowance for two primaries, for a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loan {
-    /// Since when, in seconds since 1970.
+    /// When it started, in Unix time.
     pub since: u64,
-    /// When it ends where both are not primary before; none: both were.
+    /// When it expires unless both nodes become primary first; `None` once they have.
     pub until: Option<u64>,
-    /// One of both is secondary again: it is ending.
+    /// One node is secondary again, so the allowance is ending.
     pub is_over: bool,
 }
 
-/// What a peer was last: a start script waits for it accordingly.
+/// The peer's last known state, which determines how long an init script waits for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PeerWas {
     /// Connected, or unknown.
     #[default]
     There,
-    /// Away.
+    /// Disconnected.
     Away,
-    /// Known to have old data.
+    /// Known to have outdated data.
     Outdated,
 }
 
@@ -160,11 +161,11 @@ pub enum PeerWas {
 pub struct Done {
     /// Data sent to the peer.
     pub sent_bytes: u64,
-    /// Data that came from it.
+    /// Data received from the peer.
     pub received_bytes: u64,
     /// Data written to the disk.
     pub written_bytes: u64,
-    /// Data read from it.
+    /// Data read from the disk.
     pub read_bytes: u64,
     /// Blocks written to the activity log.
     pub log_writes: u64,
@@ -172,36 +173,36 @@ pub struct Done {
     pub bitmap_writes: u64,
 }
 
-/// Requests of a volume that are under way.
+/// A volume's requests in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pending {
-    /// Of its users.
+    /// Application requests.
     pub upper: u64,
-    /// Given to the disk.
+    /// Requests submitted to the disk.
     pub lower: u64,
-    /// Sent to the peer, and not answered by it.
+    /// Requests sent to the peer that it has not acknowledged yet.
     pub peer: u64,
-    /// Come from the peer, and not answered to it.
+    /// Requests from the peer that this node has not acknowledged yet.
     pub unacknowledged: u64,
 }
 
-/// How far a resync or verify is.
+/// The progress of a resync or verify.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Progress {
-    /// What it began with.
+    /// The total amount to process.
     pub total_bytes: u64,
-    /// What is left of it.
+    /// The amount remaining.
     pub left_bytes: u64,
     /// Seconds since it began.
     pub seconds: f64,
-    /// How fast it was lately.
+    /// The recent speed.
     pub bytes_per_second: f64,
-    /// How fast it was from its beginning on.
+    /// The average speed since the start.
     pub mean_bytes_per_second: f64,
 }
 
 impl Progress {
-    /// From 0 to 1.
+    /// The completed fraction, from 0 to 1.
     pub fn ratio(&self) -> f64 {
         if self.total_bytes == 0 {
             return 1.0;
@@ -209,29 +210,29 @@ impl Progress {
         self.total_bytes.saturating_sub(self.left_bytes) as f64 / self.total_bytes as f64
     }
 
-    /// Seconds that are left at this speed; none while nothing moves.
+    /// The remaining time at the current speed; `None` if there is no progress.
     pub fn seconds_left(&self) -> Option<f64> {
         (self.bytes_per_second > 0.0).then(|| self.left_bytes as f64 / self.bytes_per_second)
     }
 }
 
-/// From where on somebody wants to hear of changes.
+/// The position from which a client wants events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Since {
-    /// [`News::next`] of the last answer; none: everything that there is.
+    /// [`News::next`] from the previous reply, or `None` for the full current state.
     pub next: Option<u64>,
-    /// How long to wait where nothing happened, milliseconds; at most [`PATIENCE`].
+    /// How long to wait if there are no events; at most [`PATIENCE`].
     pub wait_ms: u64,
 }
 
-/// Changes, and where the next ones begin.
+/// A batch of events, and the position of the next one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct News {
-    /// To be asked for next.
+    /// The position to request next.
     pub next: u64,
-    /// The first ones are gone: whoever asks reads so slowly that everything is told anew.
+    /// The client read too slowly and missed events, so the full state is reported again.
     pub anew: bool,
-    /// In their order.
+    /// The events, in order.
     pub events: Vec<Event>,
 }
 
@@ -240,16 +241,16 @@ pub struct News {
 pub struct Event {
     /// Microseconds since 1970.
     pub at_us: u64,
-    /// Of which resource.
+    /// The resource's name.
     pub resource: String,
     /// `change device name:r0 volume:0 minor:0 disk:UpToDate`
     pub text: String,
-    /// What `--statistics` adds, with a blank before it.
+    /// The text that `--statistics` appends, with a leading space.
     pub statistics: String,
 }
 
 impl Resource {
-    /// Both nodes are connected and have the same data, and no request waits.
+    /// Whether both nodes are connected and have the same data, and no I/O is waiting.
     pub fn is_well(&self) -> bool {
         let is_well = |v: &Volume| {
             let State { connection, disk, peer_disk, .. } = v.state;
@@ -262,7 +263,7 @@ impl Resource {
         !self.volumes.is_empty() && self.volumes.iter().all(is_well)
     }
 
-    /// Primary where one of its volumes is.
+    /// Primary if any of its volumes is primary.
     pub fn role(&self) -> Role {
         let is_primary = self.volumes.iter().any(|v| v.state.role == Role::Primary);
         if is_primary { Role::Primary } else { Role::Secondary }
@@ -275,29 +276,29 @@ impl Resource {
         if first == Role::Primary || roles.any(|role| role == Role::Primary) { Role::Primary } else { first }
     }
 
-    /// How far its connection is; [`ConnectionState::StandAlone`] where there is none.
+    /// The connection state; [`ConnectionState::StandAlone`] if no connection is configured.
     pub fn connection_state(&self) -> ConnectionState {
         self.connection.as_ref().map_or(ConnectionState::StandAlone, |c| c.state)
     }
 }
 
 impl Volume {
-    /// Whether requests of its users wait.
+    /// Whether application I/O is suspended.
     pub fn waits(&self) -> bool {
         self.state.suspended || self.state.suspended_no_data || self.state.suspended_fencing
     }
 }
 
-/// What [`DIFF`] is asked about.
+/// The argument of [`DIFF`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wanted {
     /// The resource.
     pub resource: String,
-    /// One volume; all where none is named.
+    /// One volume, or `None` for all.
     pub volume: Option<u16>,
 }
 
-/// What was written on this node since its data and the peer's parted.
+/// What this node has written since its data diverged from the peer's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Written {
     /// The resource.
@@ -306,39 +307,39 @@ pub struct Written {
     pub volume: u16,
     /// The replicated device.
     pub device: String,
-    /// The generation that the data have here, in hexadecimal digits.
+    /// The local data generation, in hexadecimal.
     pub generation: String,
-    /// The one that both had last. Zeroes: the peer has missed nothing.
+    /// The last common generation. All zeroes if the peer has missed nothing.
     pub parted_from: String,
-    /// All of it, in blocks of 4 KiB.
+    /// The total amount written, rounded to 4 KiB blocks.
     pub bytes: u64,
-    /// Where, in order, as far as `listed_to`.
+    /// The written ranges up to `listed_to`, in order.
     pub ranges: Vec<Bytes>,
-    /// The byte up to which ranges are listed: the end of the device, unless there are too many.
+    /// The offset up to which ranges are listed. This is the end of the device unless there are too many ranges.
     pub listed_to: u64,
-    /// The end of the device.
+    /// The size of the device.
     pub size_bytes: u64,
 }
 
-/// A part of a device.
+/// A byte range of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bytes {
-    /// Its first byte.
+    /// Its start.
     pub offset: u64,
-    /// How many.
+    /// Its length.
     pub bytes: u64,
 }
 
-/// Data that were given up after a split brain, and are kept.
+/// The divergence snapshots, which retain data that was discarded after a split brain.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptVersions {
-    /// The oldest one first.
+    /// The snapshots, oldest first.
     pub versions: Vec<KeptVersion>,
-    /// What could not be kept since the daemon started, and why.
+    /// What could not be retained since the daemon started, and why.
     pub problems: Vec<String>,
 }
 
-/// The state of a disk at the moment when its data were given up.
+/// A divergence snapshot: the contents of a disk at the moment when its data was discarded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptVersion {
     /// Its number on this node.
@@ -347,35 +348,35 @@ pub struct KeptVersion {
     pub resource: String,
     /// Its volume.
     pub volume: u16,
-    /// The name by which `plinth attach` and targets take it. It can only be read.
+    /// The name of its read-only device, for `plinth attach` and targets.
     pub device: String,
-    /// The generation of the data, in hexadecimal digits.
+    /// The data generation, in hexadecimal.
     pub generation: String,
-    /// When it was, in seconds since 1970.
+    /// When it was taken, in Unix time.
     pub taken_at: u64,
-    /// What of it the peer never had: what was written here since both had the same.
+    /// How much of it the peer never had, that is, what was written here since the nodes diverged.
     pub own_bytes: u64,
     /// The device's size.
     pub size_bytes: u64,
-    /// What was overwritten since, and is kept.
+    /// How much has been overwritten since then and was copied first.
     pub copied_bytes: u64,
-    /// What was overwritten, and could not be kept.
+    /// How much was overwritten and could not be copied.
     pub missing_bytes: u64,
-    /// At some point copying ended: all that was not copied before is missing.
+    /// Copying has stopped, so everything that was not copied by then is missing.
     pub is_cut_off: bool,
     /// Nothing is missing.
     pub is_whole: bool,
-    /// The disk that has what was not overwritten; none: nobody attached it since the daemon started.
+    /// The disk that holds the unchanged data; `None` if it has not been attached since the daemon started.
     pub disk: Option<String>,
-    /// Another disk that the device has now, or the same one with metadata that do not know the version.
+    /// The device's current disk, if that is a different disk or its metadata does not refer to this snapshot.
     pub other_disk: Option<String>,
-    /// The file that has what was copied.
+    /// The file that holds the copied data.
     pub file: String,
 }
 
-/// What [`DROP`] is asked for.
+/// The argument of [`DROP`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drop {
-    /// The version's number.
+    /// The snapshot's number.
     pub id: u32,
 }

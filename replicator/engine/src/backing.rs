@@ -1,6 +1,6 @@
-//! A volume's disk: opened, recovered, and ready for the machine.
+//! Opens and recovers a volume's backing disk for the state machine.
 //!
-//! Whoever calls this may wait: it is a thread of the control socket, and never the home's.
+//! These functions block. They run on a control socket thread, never on the reactor.
 
 use std::fs::File;
 use std::io::{Seek, SeekFrom};
@@ -23,13 +23,13 @@ use crate::local_disk::{self, Access};
 pub(crate) struct Backing {
     pub attachment: Attachment,
     pub disk: Arc<dyn BlockDevice>,
-    /// The device that has the metadata; often the same.
+    /// The device that holds the metadata; often the same as `disk`.
     pub metadata: Arc<dyn BlockDevice>,
     /// The same as `disk`, if that is a local block device or image file.
     pub file: Option<FileDevice>,
     /// See [`local_disk::open_uncached`].
     pub uncached: Option<FileDevice>,
-    /// Keeps the path of a local disk checked.
+    /// The path of a local disk is monitored while this exists.
     pub open_path: Option<Arc<OpenPath>>,
 }
 
@@ -37,12 +37,12 @@ pub(crate) struct Backing {
 #[derive(Clone)]
 struct Opened {
     device: Arc<dyn BlockDevice>,
-    /// The same, if it is local.
+    /// The same device, if it is local.
     file: Option<FileDevice>,
 }
 
 impl Opened {
-    /// A channel for this thread, to a disk that has forgotten its earlier errors.
+    /// Clears the disk's earlier errors and returns a channel for this thread.
     fn reset(&self, path: &str) -> Result<Blocking, Refused> {
         let blocking = Blocking::open(Arc::clone(&self.device));
         let blocking = blocking.map_err(|e| Refused::new(118, format!("{path}: {e}")))?;
@@ -59,7 +59,7 @@ impl Opened {
     }
 }
 
-/// Whether it is `/dev/VG/LV`, and not device-mapper's: such a volume comes when its PVs do.
+/// Whether the path is a `/dev/VG/LV` that does not belong to device-mapper. Such a volume appears only once its PVs do.
 pub(crate) fn is_volume(path: &str) -> bool {
     let group = path.strip_prefix("/dev/").and_then(|rest| rest.split_once('/')).map(|(group, _)| group);
     let is_attached = |to: &Path| {
@@ -77,10 +77,10 @@ fn open(registry: &Registry, path: &str, place: Place) -> Result<Opened, Refused
         return Ok(Opened { device, file: None });
     }
     if is_volume(path) && Path::new(path).exists() {
-        // The attachment of an earlier daemon: a read of it would wait for this one.
+        // The path is an earlier daemon's attachment. Reading it would wait for this daemon.
         return Err(Refused::new(104, format!("{path}: this node has no active volume of that name")));
     }
-    // One that was given back, or had a daemon that ended, may be held by its ring for a moment.
+    // After a detach or a daemon exit, an io_uring may still hold the disk briefly.
     let file = local_disk::open(Path::new(path), place, Access::Write, TAKEOVER_WAIT);
     let file = file.map_err(|e| Refused::new(104, format!("{e}")))?;
     Ok(Opened { device: Arc::new(file.clone()), file: Some(file) })
@@ -90,7 +90,7 @@ fn broken(path: &str) -> impl Fn(IoError) -> Refused + '_ {
     move |e| Refused::new(118, format!("{path}: {e}"))
 }
 
-/// Opens a disk, and applies its activity log where nobody has.
+/// Opens a disk and applies its activity log, unless that has been done.
 pub(crate) fn prepare(registry: &Registry, path: &str, meta: &MetaDisk) -> Result<Backing, Refused> {
     let data = open(registry, path, Place::Internal)?;
     let disk = Arc::clone(&data.device);
@@ -146,26 +146,26 @@ pub(crate) fn prepare(registry: &Registry, path: &str, meta: &MetaDisk) -> Resul
     Ok(Backing { attachment, disk, metadata, file: data.file, uncached, open_path: None })
 }
 
-/// Where the metadata of a device of that size are, and what they say.
+/// Reads the superblock and layout of a device with the size `device_bytes`.
 fn read_superblock(
     device: &Blocking,
     path: &str,
     place: Place,
     device_bytes: u64,
 ) -> Result<(Superblock, Layout), Refused> {
-    // It is in one place, however large the log is.
+    // The superblock's offset does not depend on the size of the log.
     let found = Layout::new(place, device_bytes, Stripes::default());
     let at = found.map_err(|e| no_metadata(path, &e.to_string()))?.superblock;
     let block = device.read(at, BLOCK_BYTES as usize).map_err(broken(path))?;
     Superblock::decode(&block, place, device_bytes).map_err(|e| no_metadata(path, &e.to_string()))
 }
 
-/// Whether a disk is larger than it was.
+/// Whether a disk is now larger than `before`.
 pub(crate) fn has_grown(registry: &Registry, path: &str, before: u64) -> Result<bool, Refused> {
     let now = match registry.get(path) {
         Some(device) => device.geometry().size_bytes,
         None if remote::is_name(path) => open(registry, path, Place::Internal)?.device.geometry().size_bytes,
-        // Only looked at: it is in use.
+        // Only query the size, because the disk is in use.
         None => File::open(path)
             .and_then(|mut file| file.seek(SeekFrom::End(0)))
             .map_err(|e| Refused::new(104, format!("{path}: {e}")))?,
@@ -173,7 +173,7 @@ pub(crate) fn has_grown(registry: &Registry, path: &str, before: u64) -> Result<
     Ok(now > before)
 }
 
-/// Moves the metadata of a disk that has grown to its end. Nobody uses it meanwhile.
+/// Moves the metadata of a disk that has grown to its new end. The disk must not be in use.
 pub(crate) fn move_to_end(
     registry: &Registry,
     path: &str,

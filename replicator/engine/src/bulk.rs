@@ -1,7 +1,7 @@
-//! Long reads go to their disks a few at a time, with a turn of the ring in between.
+//! Submits large reads a few at a time, with a reactor loop iteration between batches.
 //!
-//! What the page cache has is copied by this very thread. All of a resync's or a verify's window at once would keep it from the sockets
-//! meanwhile: the peer would have nothing to do, and users nobody to answer them.
+//! Reads that hit the page cache are copied by this thread. Submitting a whole resync or verify window together would keep the
+//! thread away from the sockets, so the peer would idle and application requests would stall.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -10,14 +10,14 @@ use base::Mono;
 use block::{Channel, Op, Request, Tether};
 
 const LONG_BYTES: u64 = 64 << 10;
-/// For one turn: so much is still in the processor's cache when it is sent or compared.
+/// The budget of one loop iteration. This much is still in the CPU cache when it is sent or compared.
 const TURN_BYTES: u64 = 512 << 10;
 
-/// See the module. What waits here is bounded by the machines' windows, and by the queues of users.
+/// The queue of large reads. It is bounded by the state machines' windows and the applications' queues.
 #[derive(Default)]
 pub(crate) struct Bulk {
     waiting: VecDeque<(Rc<Tether>, Request)>,
-    /// The last turn that had its part.
+    /// The last loop iteration that submitted a batch.
     turn: Option<Mono>,
 }
 
@@ -29,7 +29,7 @@ impl Bulk {
         disk.submit(request);
     }
 
-    /// Gives the disks the part of the turn that began `now`. Whether there was any.
+    /// Submits the batch for the loop iteration that started at `now`. Returns whether anything was submitted.
     pub fn turn(&mut self, now: Mono) -> bool {
         if self.waiting.is_empty() || self.turn.replace(now) == Some(now) {
             return false;
@@ -50,7 +50,7 @@ impl Bulk {
 }
 
 impl Drop for Bulk {
-    /// The thread ends, and with it everybody who could be told.
+    /// Abandons the queued reads, because their submitters end with this thread.
     fn drop(&mut self) {
         self.waiting.drain(..).for_each(|(_, request)| request.abandon());
     }

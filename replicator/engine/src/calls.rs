@@ -1,4 +1,4 @@
-//! The calls of drbdsetup, with its texts and exit codes.
+//! The drbdsetup requests, with drbdsetup's messages and exit codes.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -18,10 +18,10 @@ use crate::options::{check_algorithms, check_protocol, volume_config};
 use crate::resource::{Resource, Volume};
 use crate::shortcut::Shortcut;
 
-/// Why a call was refused: DRBD's number, its exit code, and the words.
+/// Why a request was refused: DRBD's error number, exit code and message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Refused {
-    /// Of what; `??` where DRBD says so.
+    /// The affected object, or `??` in the cases in which DRBD prints that.
     what: String,
     number: i32,
     exit: u8,
@@ -45,7 +45,7 @@ impl Refused {
         Refused { what: what.to_string(), ..self }
     }
 
-    /// What `status` says of a resource that is not there.
+    /// The error that `status` reports for an unknown resource.
     pub fn unknown_to_status(name: &str) -> Refused {
         Refused { what: name.to_owned(), number: 0, exit: 10, words: "No such resource".into() }
     }
@@ -55,7 +55,7 @@ impl Refused {
     }
 
     pub fn answer(&self) -> Answer {
-        // Neither the device nor its resource is there.
+        // The device or its resource does not exist.
         let absent = matches!(self.number, 127 | 158);
         Answer { code: self.exit, said: String::new(), complaint: format!("{self}\n"), absent }
     }
@@ -72,7 +72,7 @@ impl fmt::Display for Refused {
     }
 }
 
-/// A change of the state that may not be.
+/// The error for a refused state change.
 pub(crate) fn state_refused(minor: u32, answer: StateAnswer) -> Refused {
     let (exit, words) = match answer {
         StateAnswer::TWO_PRIMARIES => (11, "Multiple primaries not allowed by config"),
@@ -98,19 +98,19 @@ pub(crate) fn ok(said: String) -> Answer {
     Answer { code: 0, said, complaint: String::new(), absent: false }
 }
 
-/// What a call gives: an answer, or somebody to wait for.
+/// The outcome of a request: a reply, or a channel on which to wait for one.
 pub(crate) enum Outcome {
     Done(Answer),
     Later(Receiver<Reply>),
-    /// Something else is being changed: the same is to be asked again.
+    /// Another change is in progress, so the caller must retry.
     Again,
 }
 
-/// What somebody who waits gets.
+/// The reply to a waiting caller.
 #[derive(Clone, Debug)]
 pub(crate) enum Reply {
     Over(Answer),
-    /// Something else changed at the same time: the same is to be asked again.
+    /// A concurrent change interfered, so the caller must retry.
     Again,
 }
 
@@ -126,7 +126,7 @@ impl From<Result<String, Refused>> for Outcome {
     }
 }
 
-/// Where nodes listen, as an address of IP.
+/// Converts a configured address to a socket address.
 pub(crate) fn socket_address(address: &Address) -> Result<SocketAddr, Refused> {
     let ip = address.ip.parse();
     let ip =
@@ -147,7 +147,7 @@ impl Engine {
         found.ok_or_else(|| Refused::minor().of(minor))
     }
 
-    /// Does what was asked for, as far as that needs no disk to be opened.
+    /// Executes a request that does not need to open a disk.
     pub fn call(&mut self, request: &Request) -> Outcome {
         self.look_at_the_clock();
         if let Some(answer) = self.question(request) {
@@ -246,7 +246,7 @@ impl Engine {
         check_protocol(options)?;
         check_algorithms(options, &NetOptions::default())?;
         self.tell_idle(&format!("drbd {name}"), options.beside(&NetOptions::default()));
-        // The process before had it; after a disconnect there is none.
+        // An allowance for two primaries that the previous process had. A disconnect removes it.
         let loan = self.kept().loans.get(name).cloned().filter(|_| !options.allow_two_primaries);
         let Some(resource) = self.resources.get_mut(key as usize) else { return Err(Refused::minor()) };
         if resource.connection.as_ref().is_some_and(|c| !matches!(c.stage, Stage::StandAlone)) {

@@ -1,4 +1,4 @@
-//! Resources whose peer is a node of this node's cluster: where both lose each other, the cluster says who goes on.
+//! Resources whose peer is a node of the same cluster. If the nodes lose contact, the cluster decides which one continues.
 //!
 //! ```text
 //!   connection lost ─▶ requests wait ─▶ Happened::Apart ─▶ the cluster ─┬─▶ Word::Harmless ─▶ they go on without the peer
@@ -6,7 +6,8 @@
 //!   the peer is a member ─▶ Word::Together ─▶ connected ─▶ both have the same ─▶ primary again, the door is open
 //! ```
 //!
-//! What follows from a word is decided by `replicator/cluster`, whose `Guard` each resource has; here it is done.
+//! Each resource has a `Guard` from `replicator/cluster`, which decides what a verdict requires. This module carries that out.
+//! The "door" is a volume's I/O gate.
 
 use std::time::Duration;
 
@@ -23,32 +24,34 @@ use crate::connection::Stage;
 use crate::engine::Engine;
 use crate::resource::Resource;
 
-/// Until held answers, and devices that are to be primary again, are looked at once more.
+/// The poll interval for held replies and pending promotions.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// The cluster that this node may be in.
+/// The interface to this node's cluster, if it has one.
 pub trait Cluster: Send + Sync {
     /// Whether the other end of a resource's connection is a node of this node's cluster. May read files.
     fn has_peer(&self, resource: &str, peer: &Address) -> bool;
-    /// How a resource meets its peer, between the addresses of this node and of that one. An error says why that cannot be known: then
-    /// nobody connects. Asked before each try; may read files.
+    /// How a resource connects from `local` to `peer`. On an error, no connection is made. Called before each attempt; may read
+    /// files.
     fn manner(&self, resource: &str, local: &Address, peer: &Address) -> Result<Manner, String>;
-    /// The last life of a node that is over, as far as this node knows. Waits for nothing.
+    /// The latest incarnation of `node` that is known to have ended. Does not block.
     fn ended(&self, node: NodeId) -> Option<Life>;
-    /// Whether this node may answer users of such a resource at this moment. Asked for each request: waits for nothing.
+    /// Whether this node holds a valid lease, and so may complete requests for a guarded resource. Called for each request; does
+    /// not block.
     fn may_act(&self) -> bool;
-    /// Something happened. Waits for nothing.
+    /// Reports an event to the cluster. Does not block.
     fn hear(&self, happened: Happened);
 }
 
-/// How a connection begins.
+/// Whether a connection is encrypted.
 #[derive(Clone, Debug)]
 pub enum Manner {
-    /// As DRBD's do: the peer is no node of this node's cluster.
+    /// Plain DRBD, because the peer is not a node of this cluster.
     Plain,
-    /// Encrypted, by these terms, or not at all.
+    /// Only encrypted, with these parameters.
     Encrypted(Terms),
-    /// As DRBD's do, since an admin allows it for a node that cannot encrypt yet: encrypted by these terms as soon as it can.
+    /// Plain DRBD, which an administrator has allowed for a node that cannot encrypt yet. Encrypted with these parameters as soon
+    /// as it can.
     PlainUntil(Terms),
 }
 
@@ -80,40 +83,40 @@ impl Cluster for () {
     fn hear(&self, _: Happened) {}
 }
 
-/// What the cluster hears of a resource.
+/// An event that the replicator reports to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Happened {
-    /// This node is a primary without its peer: requests wait for a [`Word`].
+    /// This node is primary and has lost its peer. I/O waits for a [`Word`].
     Apart {
-        /// Its name.
+        /// The resource's name.
         resource: String,
     },
-    /// There is an encrypted connection with that node.
+    /// An encrypted connection to a node was established.
     Encrypted {
         /// The peer.
         peer: NodeId,
     },
-    /// Its users have to know other things of the device: [`block::BlockDevice::common`].
+    /// The device's properties have changed, and its users must reread them: [`block::BlockDevice::common`].
     Changed {
         /// Its name in the registry.
         device: String,
     },
-    /// The device has a size now: who waits for it can have it.
+    /// The device now has a size, so users that wait for it can open it.
     Came {
-        /// Its number.
+        /// Its minor number.
         minor: u32,
     },
-    /// The disk of the device is not used any more, nor by the daemon that follows.
+    /// The device's disk is no longer used, and the next daemon will not attach it either.
     DiskFailed {
-        /// Its number.
+        /// The device's minor number.
         minor: u32,
     },
-    /// This node may use the device. Whatever was opened before stays refused.
+    /// This node may use the device. Handles that were opened earlier stay invalid.
     Opened {
         /// Its name in the registry.
         device: String,
     },
-    /// It may not.
+    /// This node may no longer use the device.
     Closed {
         /// Its name in the registry.
         device: String,
@@ -121,7 +124,8 @@ pub enum Happened {
 }
 
 impl Resource {
-    /// Whether the cluster says who goes on: a device that may have two primaries, or whose drbd.conf wants a lost peer fenced.
+    /// Whether the cluster decides which node continues. It does if the peer is a cluster node and the resource allows two
+    /// primaries or sets `fencing resource-and-stonith`.
     pub fn is_guarded(&self) -> bool {
         let connection = self.connection.as_ref();
         let two_primaries = connection.map_or(self.guard.two_primaries, |c| c.options.allow_two_primaries);
@@ -129,12 +133,13 @@ impl Resource {
         self.guard.has_peer && (two_primaries || fences)
     }
 
-    /// Whether the cluster lets both sides connect.
+    /// Whether the cluster allows the nodes to connect.
     pub fn may_connect(&self) -> bool {
         !self.is_guarded() || self.guard.may_connect(&self.states())
     }
 
-    /// What both nodes know of a volume: its resource and both ends are in drbd.conf, which is the same on both.
+    /// A volume's identity on both nodes. It derives from the resource name and both addresses in drbd.conf, which is the same on
+    /// both.
     fn common(&self, volume: u16) -> Option<Common> {
         let connection = self.connection.as_ref()?;
         let mut ends = [connection.local, connection.peer];
@@ -146,7 +151,7 @@ impl Resource {
         })
     }
 
-    /// A door of a guarded device is open while this node is primary.
+    /// A guarded device's I/O gate is open only while this node is primary.
     fn may_open(&self, volume: u16) -> bool {
         !self.is_guarded() || self.machine.state(volume).is_some_and(|state| state.role == Role::Primary)
     }
@@ -165,7 +170,7 @@ impl Resource {
 }
 
 impl Engine {
-    /// A resource has a connection, or other options: its doors follow.
+    /// Updates a resource's I/O gates after it got a connection or its options changed.
     pub fn guard(&mut self, key: u32) {
         let Some(resource) = self.resources.get(key as usize) else { return };
         let primary = resource.is_primary();
@@ -179,19 +184,19 @@ impl Engine {
             );
         }
         if resource.is_guarded() && !primary {
-            // What it knew when it was here last may be old.
+            // The state from this node's last run may be stale.
             self.machine(key, replicator_peer::Resource::give_up);
         }
         self.set_doors(key);
     }
 
-    /// Opens and closes the doors of a resource, and tells their users.
+    /// Opens or closes a resource's I/O gates, and notifies their users.
     pub fn set_doors(&mut self, key: u32) {
         let Some(resource) = self.resources.get(key as usize) else { return };
         let guarded = resource.is_guarded();
         for volume in resource.volumes.values() {
             let open = resource.may_open(volume.number);
-            // Without a connection it is to initiators what it was.
+            // Without a connection, the device keeps its identity for initiators.
             let common = resource.common(volume.number).or_else(|| volume.door.common());
             volume.shortcut.set_guarded(guarded);
             let is_new = volume.door.set_kind(common, guarded);
@@ -209,8 +214,9 @@ impl Engine {
         }
     }
 
-    /// Gives a user's request to the machine. One that passed the door just before it was closed is refused as all later ones are: of
-    /// "read-only" or a medium error, an initiator would not learn that another path leads to the data.
+    /// Passes an application request to the state machine. A request that passed the I/O gate just before it closed fails as
+    /// fenced, like all later ones. A "read-only" or medium error would not tell an initiator that another path leads to the
+    /// data.
     pub fn take_request(&mut self, key: u32, volume: u16, request: Request) {
         match self.volume(key, volume).filter(|volume| volume.door.is_open()) {
             Some(volume) => volume.shortcut.begins(&request),
@@ -219,7 +225,7 @@ impl Engine {
         self.machine(key, |m, cx| m.submit(cx, volume, request));
     }
 
-    /// Gives a request back to its user, as soon as that may know how it went.
+    /// Completes an application request, or holds it until its result may be reported.
     pub fn answer_user(&mut self, key: u32, request: Request, result: Result<(), IoError>) {
         let answer = match self.resources.get_mut(key as usize).filter(|r| r.is_guarded()) {
             Some(resource) => resource.guard.answer(request, result, self.cluster.may_act()),
@@ -231,7 +237,7 @@ impl Engine {
         }
     }
 
-    /// Ends what is held with an error.
+    /// Fails all held replies.
     pub fn refuse_held(&mut self, key: u32, why: IoErrorKind) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         for (request, _) in resource.guard.take_held() {
@@ -239,7 +245,7 @@ impl Engine {
         }
     }
 
-    /// Does what the cluster says.
+    /// Applies a verdict of the cluster.
     pub fn heed(&mut self, key: u32, word: Word) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let is_guarded = resource.is_guarded();
@@ -266,7 +272,7 @@ impl Engine {
         }
     }
 
-    /// Ends a connection, or the try to have one. The next one waits for the cluster.
+    /// Closes the connection or aborts the attempt. The next attempt waits for the cluster's permission.
     fn separate(&mut self, key: u32, why: &str) {
         self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
         self.end_introductions(key);
@@ -280,14 +286,14 @@ impl Engine {
         self.settle(key);
     }
 
-    /// An admin takes this node's data, whatever they are worth; the cluster knows that nobody else uses the others.
+    /// Lets an administrator force this node's data into use, if the cluster knows that the peer's copy is not in use.
     pub fn force(&mut self, key: u32) {
         if self.resources.get(key as usize).is_some_and(|r| r.is_guarded() && r.guard.is_harmless()) {
             self.machine(key, replicator_peer::Resource::peer_is_harmless);
         }
     }
 
-    /// Somebody wants a device to be primary, now or as soon as that may be; or does not any more.
+    /// Sets whether to promote a device as soon as that is allowed.
     pub fn return_later(&mut self, key: u32, volume: u16, wanted: bool) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let wanted = wanted && resource.is_guarded();
@@ -295,7 +301,7 @@ impl Engine {
         self.due = self.now;
     }
 
-    /// Whether a resource's peer is a node of the cluster.
+    /// Records whether a resource's peer is a node of the cluster.
     pub fn set_has_peer(&mut self, name: &str, has_peer: bool) {
         let Some(resource) = self.find(name).ok().and_then(|key| self.resources.get_mut(key as usize)) else {
             return;
@@ -303,7 +309,7 @@ impl Engine {
         resource.guard.has_peer = has_peer;
     }
 
-    /// Does what became possible, and says when to look again.
+    /// Releases held replies, opens gates and promotes volumes as far as allowed. Returns the next deadline.
     pub fn tend_guard(&mut self, key: u32) -> Mono {
         let (now, may_act) = (self.now, self.cluster.may_act());
         let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };
@@ -326,7 +332,7 @@ impl Engine {
         if waits { now + LOOK } else { Mono::NEVER }
     }
 
-    /// Whether a resource waits for a word, and has all data.
+    /// Whether a resource is waiting for a verdict and all its volumes are UpToDate.
     pub fn waits_for_word(&self, name: &str) -> bool {
         let found = self.find(name).ok().and_then(|key| self.resources.get(key as usize));
         found.is_some_and(|r| r.is_guarded() && replicator_cluster::waits_for_word(&r.states()))

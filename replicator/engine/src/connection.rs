@@ -1,4 +1,4 @@
-//! A resource's connection: from nothing to two sockets that both sides mean the same by, and what keeps them honest.
+//! A resource's connection: the handshake that establishes its two sockets, packet dispatch and keepalive pings.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -28,73 +28,73 @@ use crate::sockets::Use;
 use crate::stream::Packet;
 use crate::wishes::Awaited;
 
-/// The time that a peer has to come: what was written there since may be newer. Most are there at once.
+/// How long to wait for the peer to connect, because it may have newer data. Most peers connect immediately.
 pub(crate) const FIRST_MEETING: Duration = Duration::from_secs(5);
-/// After that, a question for the peer's life is forgotten.
+/// How long a liveness check of the peer stays pending.
 const ASKED: Duration = Duration::from_secs(2);
 
-/// Both sockets, and who they are to.
+/// An established connection: both sockets and the negotiated parameters.
 pub(crate) struct Line {
     pub data: Conn,
     pub meta: Conn,
     pub sends: Dialect,
-    /// The peer ends by itself what it allowed for a migration.
+    /// The peer ends a temporary allowance for two primaries automatically.
     pub lends: bool,
-    /// What both are encrypted with.
+    /// The cipher of both sockets.
     pub cipher: Option<Cipher>,
-    /// Since when somebody wants to know whether the peer is still there.
+    /// When the pending liveness check started.
     pub asked: Option<Mono>,
-    /// When the peer was heard last on the meta socket, and since when an answer to a ping is awaited.
+    /// When the peer was last heard on the meta socket. `pinged` is when the outstanding ping was sent.
     heard: Mono,
     pinged: Option<Mono>,
 }
 
-/// Where a connection is.
+/// The stage of a connection.
 pub(crate) enum Stage {
-    /// Nobody tries: somebody has to ask for it.
+    /// No attempt is made until a command requests one.
     StandAlone,
-    /// The next try begins then.
+    /// The next attempt starts at this time.
     Waiting(Mono),
-    /// It has begun: the cluster says who the peer is.
+    /// An attempt has started and is waiting for the cluster to identify the peer.
     Asking,
     Greeting(Box<Handshake>),
     Talking(Line),
 }
 
-/// See the module.
+/// The configuration and state of a resource's connection.
 pub(crate) struct Connection {
     pub local: SocketAddr,
     pub peer: SocketAddr,
-    /// Both as drbd.conf has them.
+    /// Both addresses as written in drbd.conf.
     pub addresses: (Address, Address),
     pub options: NetOptions,
-    /// A wish for the next connection alone.
+    /// Applies only to the next connection.
     pub discard_my_data: bool,
-    /// The next connection only shows what it would come to.
+    /// The next connection is a dry run.
     pub tentative: bool,
     pub stage: Stage,
     pub listener: Option<Conn>,
-    /// drbd.conf or `connect` allow two primaries on this node: that stays.
+    /// drbd.conf or `connect` allows two primaries on this node, so the setting is permanent.
     pub allows_two_primaries: bool,
-    /// They are allowed for a migration alone.
+    /// A temporary allowance for two primaries, for a migration.
     pub loan: Option<Loan>,
-    /// The peer called while nobody tried here.
+    /// Connections from the peer that arrived while no handshake was in progress.
     pub callers: Vec<Conn>,
-    /// Why the last try failed, or the last connection ended.
+    /// Why the last attempt failed or the last connection ended.
     pub complaint: Option<String>,
-    /// What the log has of tries that failed: once is enough.
+    /// The failure reasons that have been logged, so that each appears only once.
     pub said: Vec<String>,
-    /// How the peer is met: encrypted, where it is a node of the cluster.
+    /// The encryption parameters, if the peer is a node of the cluster.
     pub terms: Option<Terms>,
-    /// The last question to the cluster.
+    /// The serial number of the latest query to the cluster.
     pub asked: u32,
-    /// The peer is of the cluster and is met as DRBD does it, since an admin allows that for now.
+    /// The peer is a cluster node, but an administrator temporarily allows plain DRBD.
     pub is_allowed_plain: bool,
-    /// It was, and turned out to encrypt: so does the next try.
+    /// That peer turned out to support encryption, so the next attempt is encrypted.
     pub peer_encrypts: bool,
-    /// Encrypted connections that this node made since, and that came to nothing.
+    /// Outgoing encrypted connections that have failed since the last success.
     pub unanswered: u32,
-    /// Since this node tries, while the peer was not there yet.
+    /// When this node started waiting for a peer that has not connected yet.
     pub awaited_since: Option<Mono>,
 }
 
@@ -129,12 +129,12 @@ impl Connection {
         }
     }
 
-    /// Begins to try.
+    /// Starts connecting.
     pub fn begin(&mut self, now: Mono) {
         (self.stage, self.awaited_since) = (Stage::Waiting(now), Some(now));
     }
 
-    /// Until when nobody goes on without the peer, which had no time to come yet.
+    /// Until when this node must not continue without the peer, because the peer has had no time to connect yet.
     pub fn awaits_peer_until(&self) -> Option<Mono> {
         let tries = !matches!(self.stage, Stage::StandAlone | Stage::Talking(_));
         self.awaited_since.filter(|_| tries).map(|since| since + FIRST_MEETING)
@@ -144,7 +144,7 @@ impl Connection {
         if let Stage::Talking(line) = &self.stage { Some(line) } else { None }
     }
 
-    /// What DRBD calls that stage.
+    /// The DRBD connection state for the current stage.
     pub fn state(&self) -> State {
         match self.stage {
             Stage::StandAlone => State::StandAlone,
@@ -179,7 +179,7 @@ impl Connection {
         protocol(&self.options)
     }
 
-    /// What is done after a split brain. By which rules data are compared is agreed on when both meet.
+    /// The split-brain policies. The rules for comparing generations are negotiated in the handshake.
     pub fn policies(&self) -> Policies {
         let (no_primary, one_primary, two_primaries) = policies(&self.options);
         Policies {
@@ -192,7 +192,7 @@ impl Connection {
         }
     }
 
-    /// The peer's admin changed the options of both.
+    /// Adopts options that the peer's administrator changed for both nodes.
     fn follow(&mut self, now: Mono, settings: &ProtocolSettings) {
         let net = &mut self.options;
         net.protocol = match settings.protocol {
@@ -230,7 +230,7 @@ impl Connection {
         })
     }
 
-    /// The shortest pause between two tries: a peer that is here and refuses is no reason for haste.
+    /// The minimum delay between attempts. A reachable peer that refuses is not retried any sooner.
     pub fn pause(&self) -> Duration {
         Duration::from_secs(self.options.connect_int_seconds.into())
     }
@@ -240,7 +240,7 @@ impl Connection {
         Duration::from_secs(self.options.ping_int_seconds.into())
     }
 
-    /// How long the peer may take for an answer.
+    /// How long the peer may take to answer a ping.
     pub fn ping_timeout(&self) -> Duration {
         Duration::from_millis(u64::from(self.options.ping_timeout_tenths) * 100)
     }
@@ -268,13 +268,13 @@ fn policies(net: &NetOptions) -> (AfterSb0pri, AfterSb1pri, AfterSb2pri) {
 }
 
 impl Engine {
-    /// The address that a resource's peer calls from.
+    /// The address from which a resource's peer connects.
     pub fn peer_of(&self, resource: u32) -> Option<IpAddr> {
         let connection = self.resources.get(resource as usize)?.connection.as_ref()?;
         Some(connection.peer.ip().to_canonical())
     }
 
-    /// Begins a try, once every volume knows what it has to tell.
+    /// Starts a connection attempt once every volume is ready for the handshake.
     pub fn try_to_connect(&mut self, key: u32) {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
@@ -296,7 +296,7 @@ impl Engine {
         self.ask_for_manner(key);
     }
 
-    /// It is known how the peer is met.
+    /// Starts the handshake, now that it is known whether to encrypt.
     pub fn begin_greeting(&mut self, key: u32) {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
@@ -313,7 +313,7 @@ impl Engine {
             }
         }
         for conn in callers {
-            // It may have ended meanwhile.
+            // The connection may have closed in the meantime.
             if self.socket(conn).is_some() {
                 self.welcome(key, conn);
             }
@@ -321,7 +321,7 @@ impl Engine {
         self.greeting(key, |_, _, _| ());
     }
 
-    /// Calls the handshake of a resource, if there is one, and does what it wants.
+    /// Calls the resource's handshake, if there is one, and executes its actions.
     pub fn greeting(&mut self, key: u32, call: impl FnOnce(&mut Handshake, Mono, &mut dyn Entropy)) {
         let now = self.now;
         if let Some(handshake) = self.handshake(key) {
@@ -465,19 +465,19 @@ impl Engine {
             self.end_loan(key, "the peer does not have it any more");
         }
         self.machine(key, |machine, cx| machine.connected(cx, agreement));
-        // What the peer said since may be here already.
+        // Later packets from the peer may already be buffered.
         for conn in [*data, *meta] {
             self.unseal(key, conn);
             self.arm(conn);
         }
     }
 
-    /// The connection is gone, or makes no sense any more.
+    /// Handles a lost connection or a protocol error.
     pub fn line_lost(&mut self, key: u32, why: &str) {
         self.end_line(key, why, false);
     }
 
-    /// Closes both sockets; `stays`: until somebody asks for another try.
+    /// Closes both sockets. If `stays` is set, no new attempt is made until a command requests one.
     pub fn end_line(&mut self, key: u32, why: &str, stays: bool) {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
@@ -488,7 +488,7 @@ impl Engine {
         tracing::info!("drbd {}: Connection closed: {why}", resource.name);
         connection.discard_my_data = false;
         connection.complaint = Some(why.to_owned());
-        // After a loss the first try comes at once; a peer that refuses is asked again later.
+        // Retry promptly after a loss. A peer that refuses is retried later.
         connection.stage = if stays {
             Stage::StandAlone
         } else {
@@ -500,7 +500,7 @@ impl Engine {
         self.machine(key, |machine, cx| machine.disconnected(cx, state));
         self.due = now;
         if self.is_awaited(key, Awaited::Parted) {
-            // Whatever ended it: nobody is to connect again.
+            // A disconnect was requested, so do not reconnect, whatever closed the connection.
             self.part(key);
         }
     }
@@ -510,7 +510,7 @@ impl Engine {
         resource.and_then(|r| r.connection.as_ref()).is_some_and(|connection| connection.tentative)
     }
 
-    /// The machine wants the connection to end.
+    /// Closes the connection at the state machine's request.
     pub fn hang_up(&mut self, key: u32, why: &HangUp) {
         let (words, stays) = match why {
             HangUp::Refused(refusal) => (refusal.to_string(), true),
@@ -521,14 +521,14 @@ impl Engine {
                 ("more is written than the link takes (on-congestion disconnect)".to_owned(), true)
             }
             HangUp::Asked => ("asked for".to_owned(), true),
-            // The node that asked for it ends it.
+            // The node that requested the dry run closes the connection.
             HangUp::Tentative if !self.is_tentative(key) => return,
             HangUp::Tentative => ("it was a dry run".to_owned(), true),
         };
         self.end_line(key, &words, stays);
     }
 
-    /// The peer's admin changed something for both.
+    /// Applies a change that the peer's administrator made for both nodes.
     fn follow(&mut self, key: u32, change: impl FnOnce(&mut Connection)) {
         if let Some(resource) = self.resources.get_mut(key as usize)
             && let Some(connection) = &mut resource.connection
@@ -539,7 +539,7 @@ impl Engine {
         self.agree_anew(key);
     }
 
-    /// Reads the packets that came on a socket.
+    /// Processes the packets received on a socket.
     pub fn read(&mut self, key: u32, conn: Conn) {
         loop {
             let pool = self.ring.pool().clone();
@@ -612,7 +612,7 @@ impl Engine {
         self.unsent.push(conn);
     }
 
-    /// Whether the peer was heard since somebody asked that: a machine without power is connected until it is missed.
+    /// Whether the peer has responded since this check started. A host that lost power looks connected until a timeout expires.
     pub fn hears_peer(&mut self, key: u32) -> bool {
         let now = self.now;
         let Some(line) = self.line_mut(key) else { return true };
@@ -626,7 +626,7 @@ impl Engine {
         false
     }
 
-    /// Asks the peer for a sign of life, if that is not done already.
+    /// Pings the peer, unless a ping is outstanding.
     pub fn ping(&mut self, key: u32) {
         let now = self.now;
         if let Some(line) = self.line_mut(key).filter(|line| line.pinged.is_none()) {
@@ -636,7 +636,7 @@ impl Engine {
         }
     }
 
-    /// Does what is due for a connection, and says when to look again.
+    /// Runs a connection's timers and returns the next deadline.
     pub fn tend(&mut self, key: u32) -> Mono {
         let now = self.now;
         let Some(connection) = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut())

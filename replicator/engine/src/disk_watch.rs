@@ -1,8 +1,8 @@
-//! Disks that hang or are replaced.
+//! Detects disks that hang or are replaced.
 //!
-//! Once a second the engine finds the oldest request of each disk and reports it to the disk's health probe. After `disk-timeout`, a disk
-//! whose peer is up to date is detached. The peer must agree as to any detach, so two nodes never give up both disks. Ages are counted in
-//! rounds and not read from the clock, so a process that was paused does not blame its disks.
+//! Once a second, the engine finds each disk's oldest request and reports it to the disk's health probe. After `disk-timeout`,
+//! the disk is detached if the peer is up to date. As with any detach, the peer must agree, so the two nodes never both lose
+//! their disks. Ages are counted in rounds instead of clock time, so a process that was paused does not blame its disks.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -31,7 +31,7 @@ const REVISION_ROUNDS: u64 = 60;
 /// How often the paths of the disks are checked.
 const PATH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a disk's options ask of the engine, as opposed to the state machine.
+/// The disk options that the engine implements, as opposed to the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DiskPolicy {
     pub timeout_rounds: u64,
@@ -80,7 +80,7 @@ impl Progress {
         Progress { probe, waited: 0, reads_waited: 0, timed_out_in: None, written_since: None }
     }
 
-    /// For how long the disk has been stalled, if it is.
+    /// How long the disk has been stalled, if it is.
     pub fn stalled_seconds(&self) -> Option<u64> {
         Some(self.waited).filter(|waited| *waited >= STALL_ROUNDS)
     }
@@ -90,11 +90,12 @@ impl Progress {
     }
 }
 
-/// The engine's part.
+/// The engine-wide state of the disk watch.
 pub(crate) struct DiskWatch {
     pub round: u64,
     pub due: Mono,
-    /// Detached disks that may still have requests, by path. Each channel exists until its disk has answered all of them.
+    /// Detached disks that may still have requests in flight, by path. Each channel exists until its disk has completed all of
+    /// them.
     abandoned: Vec<(String, LocalWeak<dyn Channel>)>,
 }
 
@@ -116,7 +117,8 @@ impl DiskWatch {
 }
 
 impl Engine {
-    /// Whether a disk may be attached. One that still has requests must wait: an old write could land on top of newer data.
+    /// Whether a disk may be attached. A disk with requests still in flight must wait, because an old write could overwrite newer
+    /// data.
     pub fn may_attach(&mut self, minor: u32, disk: &str) -> Result<Outcome, Refused> {
         let (key, number) = self.find_minor(minor)?;
         let state = self.resources.get(key as usize).and_then(|r| r.machine.state(number));
@@ -198,7 +200,7 @@ impl Engine {
     }
 }
 
-/// What a path leads to.
+/// The device or file that a path refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Identity {
     BlockDevice(u64),
@@ -220,7 +222,7 @@ pub(crate) struct OpenPath {
     minor: u32,
     path: String,
     opened: Identity,
-    /// Exists while the path leads elsewhere. The open disk still works, so this is only reported.
+    /// Set while the path refers to something else. The open disk still works, so this is only reported.
     problem: Mutex<Option<Probe>>,
 }
 
@@ -249,7 +251,7 @@ impl OpenPath {
     }
 }
 
-/// All paths that are checked. A thread of its own does that, because a file system may hang.
+/// All monitored paths. A separate thread checks them, because a file system may hang.
 #[derive(Default)]
 pub(crate) struct OpenPaths(Mutex<Vec<Weak<OpenPath>>>);
 

@@ -1,4 +1,4 @@
-//! What a node's users open of a volume: the gate before it, and its name in the cluster.
+//! The device through which a node's users open a volume: its I/O gate and its cluster-wide identity.
 
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,21 +9,21 @@ use block::{
     IoError, ResizeWatcher,
 };
 
-/// See the module.
+/// A volume behind its I/O gate.
 #[derive(Debug)]
 pub(crate) struct Door {
     gate: Arc<Gate>,
     gated: Gated,
-    /// How often it was opened and closed: the gate wants a greater epoch for each time.
+    /// Counts the openings and closings, because the gate requires a higher epoch for each.
     turns: Mutex<u64>,
-    /// Requests that passed before it was closed may still be on their way from another thread.
+    /// Requests that passed before the gate closed may still be in transit from another thread.
     has_stragglers: Arc<AtomicBool>,
     is_guarded: AtomicBool,
     common: Mutex<Option<Common>>,
 }
 
 impl Door {
-    /// An open one before `device`.
+    /// Creates an open gate in front of `device`.
     pub fn new(device: Arc<dyn BlockDevice>) -> Arc<Door> {
         let gate = Arc::new(Gate::new(FencedReads::Refused));
         Arc::new(Door {
@@ -36,8 +36,8 @@ impl Door {
         })
     }
 
-    /// What other nodes know of the volume, too; `guarded`: it is closed while this node may not use it, in place of being read-only.
-    /// Whether anything is new.
+    /// Sets the volume's cluster-wide identity. If `guarded` is set, the gate closes while this node may not use the volume,
+    /// instead of the volume becoming read-only. Returns whether anything changed.
     pub fn set_kind(&self, common: Option<Common>, guarded: bool) -> bool {
         let mut known = self.common.lock().unwrap_or_else(PoisonError::into_inner);
         let is_new = *known != common;
@@ -49,8 +49,8 @@ impl Door {
         self.gate.is_open()
     }
 
-    /// Opens or closes it. Whether it moved: it stays closed until all requests of before are refused, or one of them could land on newer
-    /// data. What was opened before a close stays refused.
+    /// Opens or closes the gate, and returns whether its state changed. The gate stays closed until all earlier requests have
+    /// failed, because one of them could overwrite newer data. Handles from before a close stay invalid.
     pub fn set_open(&self, open: bool) -> bool {
         let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
         if self.gate.is_open() == open || open && self.has_stragglers.load(Ordering::Acquire) {

@@ -1,4 +1,4 @@
-//! What lives on the home's thread, and its turn.
+//! The engine's state on the reactor thread, and its loop iteration.
 //!
 //! ```text
 //!   sockets ─▶ stream ─▶ machine ─▶ disks, sockets, users
@@ -30,7 +30,7 @@ use crate::resource::{DiskIo, Resource};
 use crate::revisions::Revisions;
 use crate::sockets::Socket;
 
-/// Where requests to disks come back to.
+/// The queue of completed disk requests.
 #[derive(Default)]
 pub(crate) struct Answers(RefCell<Vec<(u64, Request)>>);
 
@@ -46,7 +46,7 @@ impl Complete for Answers {
     }
 }
 
-/// See the module.
+/// All resources, sockets and disk requests of the replicator.
 pub(crate) struct Engine {
     pub lane: u8,
     pub me: ResidentRef<Engine>,
@@ -56,7 +56,7 @@ pub(crate) struct Engine {
     pub helper: Helper,
     pub cluster: Arc<dyn Cluster>,
     pub resources: Slab<Resource>,
-    /// The resource and the volume of each device that users have.
+    /// The resource and volume of each exported device.
     pub devices: Slab<(u32, u16)>,
     pub sockets: Slab<Socket>,
     pub serial: u32,
@@ -65,28 +65,28 @@ pub(crate) struct Engine {
     pub revisions: Arc<Revisions>,
     pub answers: Rc<Answers>,
     pub inbox: Rc<Inbox>,
-    /// Resources whose machine was called.
+    /// Resources whose state machine was called and may have output.
     pub called: Vec<u32>,
     /// Sockets with something to send.
     pub unsent: Vec<Conn>,
-    /// Sockets from which nothing is read while their resource has enough to do.
+    /// Sockets that are not read while their resource is busy.
     pub held: Vec<Conn>,
     pub bulk: Bulk,
     pub grown: Grown,
-    /// Options without effect that were named already.
+    /// Options without effect that have already been logged.
     pub idle_options: BTreeSet<(String, &'static str)>,
-    /// Some device's state or options changed: another one's resync may have its turn.
+    /// A device's state or options changed, so another device's resync may be able to run.
     pub is_order_due: bool,
-    /// Some device has had `resync-after`.
+    /// At least one device has used `resync-after`.
     pub has_resync_order: bool,
     events: Vec<Event>,
     pub due: Mono,
-    /// What listeners know of each resource.
+    /// Each resource's state as last reported to event listeners.
     pub told: BTreeMap<String, api::Resource>,
     pub news: Arc<Log>,
-    /// What the next process goes on with.
+    /// The configuration that the next process restores.
     pub next: Arc<Mutex<Kept>>,
-    /// Where data are kept that this node gives up.
+    /// The store of divergence snapshots.
     pub shelf: Option<Arc<Shelf>>,
 }
 
@@ -134,7 +134,7 @@ impl Engine {
         }
     }
 
-    /// For what is asked between turns: the time is that of the last turn otherwise.
+    /// Updates `now` for a call between loop iterations, which would otherwise see the time of the last iteration.
     pub fn look_at_the_clock(&mut self) {
         self.now = reactor::clock::now();
         self.due = self.now;
@@ -168,7 +168,7 @@ impl Engine {
         self.note_all();
     }
 
-    /// Does what a resource's guard and connection have to do by now, and says when any part of the resource wants to be looked at again.
+    /// Runs the due timers of a resource's guard and connection, and returns the resource's next deadline.
     fn next_due(&mut self, key: u32) -> Mono {
         let around = self.tend_guard(key).min(self.tend(key));
         let around = around.min(self.tend_suspensions(key)).min(self.tend_loan(key));
@@ -221,7 +221,7 @@ impl Resident for Engine {
 }
 
 impl Drop for Engine {
-    /// Nobody who waits for a device is left without an answer.
+    /// Fails all pending requests, so that no user waits forever.
     fn drop(&mut self) {
         for (_, resource) in &self.resources {
             for volume in resource.volumes.values() {

@@ -1,5 +1,5 @@
-//! Handlers of drbd.conf: programs that are run when something happens. Each runs on a thread of its own; what waits for one goes on
-//! when it has ended.
+//! Runs the drbd.conf handlers: external programs that react to events. Each runs on its own thread, and operations that depend
+//! on it continue when it exits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::news::unix_us;
 use crate::resource::Resource;
 use crate::show;
 
-/// Between two runs of a handler that has to work in the end.
+/// Retry delay for a handler that must eventually succeed.
 const AGAIN: Duration = Duration::from_secs(10);
 
 /// What the exit code of `fence-peer` means, by DRBD's rules.
@@ -51,7 +51,8 @@ impl Resource {
 }
 
 impl Engine {
-    /// Runs `local-io-error` once for each attached disk, and only if `on-io-error` asks for it: it often halts the machine.
+    /// Runs `local-io-error` at most once per attached disk, and only if `on-io-error` requests it, because the handler often
+    /// halts the host.
     pub fn report_io_error(&mut self, key: u32, number: u16) {
         let Some(volume) = self.volume(key, number) else { return };
         let minor = volume.minor;
@@ -70,7 +71,7 @@ impl Engine {
         }
     }
 
-    /// Runs a handler, and calls `then` with its exit code on the home's thread.
+    /// Runs a handler, and calls `then` with its exit code on the reactor thread.
     pub fn help(
         &self,
         name: &'static str,
@@ -94,7 +95,7 @@ impl Engine {
                 }
                 None => tracing::error!("block drbd{minor}: helper command {name} did not end by itself"),
             }
-            // An engine that is gone has nobody waiting.
+            // If the engine is gone, nothing is waiting for the result.
             let _ = me.tell(move |engine: &mut Engine| {
                 engine.look_at_the_clock();
                 then(engine, code);
@@ -105,12 +106,12 @@ impl Engine {
         }
     }
 
-    /// Runs a handler for which nothing waits.
+    /// Runs a handler and ignores its result.
     pub fn run_helper(&self, name: &'static str, minor: u32) {
         self.help(name, minor, |_, _| ());
     }
 
-    /// A primary lost its peer: requests go on once that can do no harm.
+    /// Fences the peer that a primary has lost. I/O resumes once that is safe.
     pub fn fence_peer(&mut self, key: u32, minor: u32) {
         let guarded = self.resources.get(key as usize).is_some_and(Resource::is_guarded);
         // All volumes lose the peer together, and the handler runs once for the resource.
@@ -121,7 +122,7 @@ impl Engine {
             let state = engine.find_minor(minor).ok().and_then(|(key, number)| {
                 engine.resources.get(key as usize).and_then(|r| r.machine.state(number))
             });
-            // One that is back meanwhile needs no fencing.
+            // A peer that has reconnected in the meantime needs no fencing.
             let is_away = state.is_none_or(|state| state.connection < ConnectionState::Connected);
             if !is_harmless && !guarded && is_away {
                 let words = if state.is_some_and(|state| state.suspended_fencing) {
@@ -134,8 +135,8 @@ impl Engine {
         });
     }
 
-    /// Runs the handler that keeps a lost peer from going on, and tells the machine if that worked. Where both are in a cluster, the
-    /// handler does its work as ever, and who goes on is not its to say.
+    /// Runs `fence-peer` and notifies the state machine if it succeeded. For a guarded resource the handler still runs, but the
+    /// cluster decides which node continues.
     pub fn outdate_peer(
         &mut self,
         key: u32,
@@ -157,7 +158,8 @@ impl Engine {
             let Some(resource) = engine.resources.get_mut(key as usize) else { return then(engine, false) };
             resource.fencing_since.take_if(|running| Some(*running) == since);
             let fenced = Fenced::of(code, &resource.disk_states());
-            // The peer may have had all data since, and been lost again: then another handler runs.
+            // Ignore the result if the peer has reconnected since. It may have caught up and been lost again, in which case
+            // another handler runs.
             let decides = is_free && Some(resource.since) == since;
             resource.has_fenced |= !matches!(fenced, Fenced::PeerIsPrimary | Fenced::Failed);
             match fenced {
@@ -183,7 +185,7 @@ impl Engine {
         });
     }
 
-    /// Once a peer that was fenced has all data again, it may be promoted again.
+    /// Runs `unfence-peer` once a fenced peer is up to date again, so that it can be promoted.
     pub fn unfence_peer(&mut self, key: u32, minor: u32) {
         let Some(resource) =
             self.resources.get_mut(key as usize).filter(|r| r.has_fenced || r.may_have_fenced)
@@ -221,7 +223,8 @@ impl Engine {
         });
     }
 
-    /// A resync begins once its handler has ended, which may take a snapshot of what is to be overwritten.
+    /// Runs the handler that precedes a resync, which may snapshot the data that will be overwritten. The resync starts when the
+    /// handler exits.
     pub fn before_resync(&mut self, key: u32, volume: u16, minor: u32) {
         let making = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&volume));
         if let Some(making) = making.map(|v| &mut v.making).filter(|making| **making != Making::No) {

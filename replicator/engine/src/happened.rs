@@ -1,4 +1,5 @@
-//! What a machine tells of, as logs, handlers, listeners and those who wait hear of it. The words are DRBD's: people grep for them.
+//! Dispatches state machine events to the log, handlers, listeners and waiting callers. Log messages use DRBD's wording, because
+//! people grep for it.
 
 use block::BlockDevice as _;
 use replicator_peer::Event;
@@ -13,7 +14,7 @@ use crate::resource::Disk;
 use crate::wishes::{Awaited, over};
 
 impl Engine {
-    /// Something happened to a volume.
+    /// Handles an event of a volume.
     pub fn happened(&mut self, key: u32, number: u16, event: Event) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
@@ -69,7 +70,7 @@ impl Engine {
             Event::Returned { as_primary: false } => {
                 tracing::error!("block drbd{minor}: the peer was promoted meanwhile: this node is secondary");
             }
-            // Then the connection ends, and who asked for it is answered.
+            // The connection closes next, and the caller gets its reply then.
             Event::Parted(Ok(())) => {}
             Event::PeerReturns => {
                 if let Some(connection) = &mut resource.connection {
@@ -98,7 +99,7 @@ impl Engine {
         }
     }
 
-    /// Users of the device see what it is now.
+    /// Publishes the device's current geometry and features to its users.
     fn update_device(&mut self, key: u32, number: u16) {
         let Some(resource) = self.resources.get(key as usize) else { return };
         let (Some(volume), Some(geometry), Some(features)) = (
@@ -119,7 +120,7 @@ impl Engine {
         }
     }
 
-    /// A resync, a verify or a disk began or ended.
+    /// Handles resync, verify and disk events.
     fn became_of_data(&mut self, key: u32, number: u16, minor: u32, event: &Event) {
         let now = self.now;
         let volume = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&number));
@@ -192,7 +193,7 @@ impl Engine {
     }
 }
 
-/// What differs between two states, in DRBD's words.
+/// Formats a state change as DRBD does.
 fn changes(old: &State, new: &State) -> String {
     let mut line = String::new();
     let mut put = |name: &str, old: &str, new: &str| {
@@ -210,7 +211,7 @@ fn changes(old: &State, new: &State) -> String {
     line
 }
 
-/// What would follow from a connection, in DRBD's words.
+/// Describes the result of a dry-run connect as DRBD does.
 fn would_be(decision: &Decision) -> String {
     match decision.verdict {
         Err(refusal) => refusal.to_string(),

@@ -88,7 +88,8 @@ impl Change {
     }
 }
 
-/// Applies the journal to `kept`, which was read from the main file. An entry that a crash cut off was never acknowledged.
+/// Applies the journal to `kept`, which was read from the main file. An entry that a crash truncated is ignored, because it was
+/// never acknowledged.
 pub(crate) fn replay(root: &Root, kept: &mut Kept) -> Result<(), StateError> {
     let journal = match std::fs::read(root.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -157,7 +158,7 @@ impl Journal {
         change.extends.clone_from(&main.0);
         let path = root.join(FILE);
         let entry = state::to_bytes(change).map_err(io::Error::from).map_err(failed(&path, "write"))?;
-        // It may contain a shared secret. It needs no flush, because it does not outlive a reboot.
+        // The entry may contain a shared secret. It needs no flush, because the file does not outlive a reboot.
         let file = std::fs::File::options().append(true).create(true).mode(0o600).open(&path);
         file.and_then(|mut file| file.write_all(&entry)).map_err(failed(&path, "write"))?;
         self.journal_bytes += entry.len();

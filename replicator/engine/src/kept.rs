@@ -1,4 +1,4 @@
-//! What makes the resources what they are: the calls that made them, brought up to date by those that changed them.
+//! The persisted configuration: the requests that created the resources, updated by those that changed them.
 
 use base::Root;
 use replicator_conf::options::{DiskOptions, NetOptions, ResourceOptions};
@@ -12,25 +12,25 @@ use std::iter;
 use crate::loans::{Loan, lends};
 use crate::suspensions::Suspensions;
 
-/// See the module. The next process makes the resources from it, `drbdsetup show` prints it, and `drbdadm adjust` compares it with the
-/// file.
+/// The persisted configuration. The next process restores the resources from it, `drbdsetup show` prints it, and `drbdadm adjust`
+/// compares it with drbd.conf.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Kept {
-    /// The calls, in order.
+    /// The requests, in order.
     pub requests: Vec<Request>,
-    /// Bytes that the disks of devices had, by which their metadata are found after they grew.
+    /// The last known size of each device's disk, used to find its metadata after the disk grows.
     #[serde(default)]
     pub disk_bytes: BTreeMap<u32, u64>,
-    /// For whom requests to devices wait.
+    /// The I/O suspensions of each device.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub suspensions: BTreeMap<u32, Suspensions>,
-    /// Resources that may have two primaries for now, whatever their connections' options say.
+    /// Resources that temporarily allow two primaries, regardless of their connection options.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub loans: BTreeMap<String, Loan>,
 }
 
-/// What the file of a node's resources holds.
+/// The contents of the state file.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Resources {
@@ -41,52 +41,52 @@ impl Stored for Resources {
     const VERSION: u32 = 1;
 }
 
-/// A device that there is.
+/// A configured device.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct KeptVolume<'k> {
     /// Its number in the resource.
     pub number: u16,
-    /// Its number on the node.
+    /// Its minor number on the node.
     pub minor: u32,
-    /// Its disk, where that has its metadata, and its options.
+    /// Its disk, metadata location and disk options.
     pub disk: Option<(&'k str, &'k MetaDisk, &'k DiskOptions)>,
 }
 
-/// A connection that there is, or is to be.
+/// A configured connection, whether or not it is established.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct KeptConnection<'k> {
-    /// Where the node listens.
+    /// The local address.
     pub local: &'k Address,
-    /// Where the peer does.
+    /// The peer's address.
     pub peer: &'k Address,
     /// Its options.
     pub options: &'k NetOptions,
 }
 
 impl Kept {
-    /// Where a daemon keeps it for the next one, until the machine starts anew.
+    /// The file in which a daemon saves its configuration for the next one. It does not survive a reboot.
     pub const FILE: &str = "/run/plinth/replicas.json";
 
-    /// What the last daemon had.
+    /// Loads the previous daemon's configuration.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// The state cannot be read.
     pub fn load(root: &Root) -> Result<Option<Kept>, StateError> {
         let Some(Resources { mut kept }) = state::read(&root.join(Kept::FILE))? else { return Ok(None) };
         crate::journal::replay(root, &mut kept)?;
         Ok(Some(kept))
     }
 
-    /// Keeps it for the next one.
+    /// Saves the configuration for the next daemon.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The file cannot be written.
     pub fn save(self, root: &Root) -> Result<(), StateError> {
-        // It may have a shared secret.
+        // The file may contain a shared secret.
         state::write(&root.join(Kept::FILE), &Resources { kept: self }, 0o600)
     }
 
-    /// The files and devices that a replicated device lies on: its disk, and where its metadata are.
+    /// The files or devices below a replicated device: its disk and its external metadata.
     pub fn below(&self, of: u32) -> Vec<String> {
         let Some((disk, meta_disk, _)) = self.disk(of) else { return Vec::new() };
         let apart = match meta_disk {
@@ -96,7 +96,7 @@ impl Kept {
         iter::once(disk.to_owned()).chain(apart).collect()
     }
 
-    /// The disk of a device, where its metadata are, and its options.
+    /// A device's disk, metadata location and disk options.
     pub fn disk(&self, of: u32) -> Option<(&str, &MetaDisk, &DiskOptions)> {
         self.requests.iter().find_map(|request| match request {
             Request::Attach { minor, disk, meta_disk, options } if *minor == of => {
@@ -106,7 +106,7 @@ impl Kept {
         })
     }
 
-    /// All devices, by their numbers.
+    /// The minor numbers of all devices.
     pub fn minors(&self) -> impl Iterator<Item = u32> {
         self.requests.iter().filter_map(|request| match request {
             Request::NewMinor { minor, .. } => Some(*minor),
@@ -114,7 +114,7 @@ impl Kept {
         })
     }
 
-    /// Resources by their names, in the order in which they were made.
+    /// The names and options of all resources, in creation order.
     pub fn resources(&self) -> impl Iterator<Item = (&str, &ResourceOptions)> {
         self.requests.iter().filter_map(|request| match request {
             Request::NewResource { resource, options } => Some((resource.as_str(), options)),
@@ -132,7 +132,7 @@ impl Kept {
         found.map(|(number, minor)| KeptVolume { number, minor, disk: self.disk(minor) }).collect()
     }
 
-    /// Whether a device is a primary's.
+    /// Whether a device is configured as primary.
     pub fn is_primary(&self, of: u32) -> bool {
         let is_it = |request: &Request| matches!(request, Request::Device { minor, action: Action::Primary { .. } } if *minor == of);
         self.requests.iter().any(is_it)
@@ -153,7 +153,7 @@ impl Kept {
         })
     }
 
-    /// After `request` was carried out.
+    /// Records a request that has succeeded.
     pub(crate) fn note(&mut self, request: &Request) {
         let all = &mut self.requests;
         match request {
@@ -175,13 +175,13 @@ impl Kept {
                     None => all.push(request.clone()),
                 }
             }
-            // Whoever asks for that does not want it to stay.
+            // A dry run is not persisted.
             Request::Connect { tentative: true, .. } => {}
             Request::Connect { resource, .. } => {
                 all.retain(|r| !matches!(r, Request::Connect { resource: other, .. } if other == resource));
                 let mut again = request.clone();
                 if let Request::Connect { discard_my_data, .. } = &mut again {
-                    // That was a wish for one connection.
+                    // This flag applies to one connection only.
                     *discard_my_data = false;
                 }
                 all.push(again);
@@ -222,7 +222,7 @@ impl Kept {
         }
     }
 
-    /// Takes a resource out, with all that was about its devices.
+    /// Removes a resource and all requests for its devices.
     fn forget(&mut self, name: &str) {
         let minors: Vec<u32> = self.volumes(name).iter().map(|volume| volume.minor).collect();
         self.requests.retain(|request| match request {
@@ -235,7 +235,7 @@ impl Kept {
     }
 }
 
-/// Options of `made` are what `by` made of them. The engine has taken these values: they are right.
+/// Applies the option changes in `by` to `made`. The values are valid, because the engine has accepted them.
 fn change(made: &mut Request, by: &Request) {
     let _ = match (made, by) {
         (Request::NewResource { resource, options }, Request::ResourceOptions { resource: of, changes })
@@ -246,7 +246,7 @@ fn change(made: &mut Request, by: &Request) {
         (Request::Attach { minor, options, .. }, Request::DiskOptions { minor: of, changes })
             if minor == of =>
         {
-            // They count from the moment at which the disk was attached.
+            // These options apply only when the disk is attached.
             let (size, parts) = (options.size_sectors, options.max_bio_bvecs);
             let done = options.apply(changes);
             (options.size_sectors, options.max_bio_bvecs) = (size, parts);
@@ -258,7 +258,7 @@ fn change(made: &mut Request, by: &Request) {
         ) if (&*local, &*peer) == (near, far) => {
             let stands = options.allow_two_primaries;
             let done = options.apply(changes);
-            // That is no part of the configuration: it ends by itself.
+            // A temporary allowance is not part of the configuration, because it expires automatically.
             options.allow_two_primaries &= !lends(changes, stands, options.allow_two_primaries);
             done
         }

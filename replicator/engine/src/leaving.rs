@@ -1,4 +1,4 @@
-//! Ends: of a connection, of a disk's use, of a device, of a resource.
+//! Teardown: disconnecting, detaching, and deleting devices and resources.
 
 use std::net::SocketAddr;
 
@@ -11,26 +11,26 @@ use crate::resource::{Resource, Volume};
 use crate::wishes::{Awaited, over};
 
 impl Engine {
-    /// The resource whose connection has these ends.
+    /// Finds the resource whose connection has these addresses.
     pub fn find_connection(&self, ends: (SocketAddr, SocketAddr)) -> Result<u32, Refused> {
         let is_it = |r: &Resource| r.connection.as_ref().is_some_and(|c| (c.local, c.peer) == ends);
         let key = self.resources.iter().find(|(_, r)| is_it(r)).map(|(key, _)| key as u32);
         key.ok_or_else(|| Refused::new(162, "Invalid configuration request".into()))
     }
 
-    /// Ends a connection, in agreement with the peer where that is there; `force`: whatever it says.
+    /// Disconnects, with the peer's consent if it is connected. `force` skips the consent.
     pub fn disconnect(&mut self, local: &Address, peer: &Address, force: bool) -> Result<Outcome, Refused> {
         let key = self.find_connection((socket_address(local)?, socket_address(peer)?))?;
         Ok(self.leave_peer(key, force))
     }
 
-    /// The same for a resource that is to end.
+    /// Disconnects a resource that is being taken down.
     pub fn leave(&mut self, name: &str) -> Outcome {
         self.look_at_the_clock();
         self.find(name).map(|key| self.leave_peer(key, false)).into()
     }
 
-    /// The same for a daemon that ends: resources are there again with the next one.
+    /// Disconnects a resource because the daemon is stopping. The next daemon restores it.
     pub fn stand_down(&mut self, name: &str) -> Outcome {
         self.look_at_the_clock();
         let found = self.find(name);
@@ -57,7 +57,7 @@ impl Engine {
         Outcome::Later(told)
     }
 
-    /// Ends a resource's connection, and every try to have one.
+    /// Closes a resource's connection and aborts all connection attempts.
     pub fn part(&mut self, key: u32) {
         self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
         self.end_introductions(key);
@@ -73,7 +73,8 @@ impl Engine {
         self.answer(key, Awaited::Parted, &over(ok(String::new())));
     }
 
-    /// Takes a device its disk; `force`: also where the device cannot go on without it, and whatever the disk still holds.
+    /// Detaches a device's disk. `force` does so even if the device cannot continue without the disk, or the disk has requests in
+    /// flight.
     pub fn detach(&mut self, minor: u32, force: bool) -> Result<Outcome, Refused> {
         let (key, number) = self.find_minor(minor)?;
         let state = self.resources.get(key as usize).and_then(|r| r.machine.state(number));
@@ -88,14 +89,14 @@ impl Engine {
             return Ok(Outcome::Done(ok(String::new())));
         }
         let (_, told) = self.later(key, Awaited::Detached(number));
-        // One that goes already is only waited for.
+        // If a detach is already in progress, only wait for it.
         if state.is_some_and(|s| s.disk != DiskState::Failed) {
             self.machine(key, |m, cx| m.detach(cx, number, false));
         }
         Ok(Outcome::Later(told))
     }
 
-    /// A disk that does not come to an end answers nobody any more.
+    /// Abandons a disk that hangs. Its requests fail, and late completions are ignored.
     pub fn let_go_of_disk(&mut self, minor: u32) {
         let volume = self.find_minor(minor).ok().and_then(|(key, number)| self.volume(key, number));
         if let Some(disk) = volume.and_then(|volume| volume.disk.as_ref()) {
@@ -138,7 +139,7 @@ impl Engine {
         self.forget(name).map(|()| String::new())
     }
 
-    /// Ends a resource. Its disks were given back before.
+    /// Deletes a resource. Its disks must already be detached.
     pub fn forget(&mut self, name: &str) -> Result<(), Refused> {
         let key = self.find(name)?;
         self.part(key);
@@ -149,7 +150,7 @@ impl Engine {
         Ok(())
     }
 
-    /// The devices of a resource, and whether one of them is primary.
+    /// A resource's minor numbers, and whether any of its devices is primary.
     pub fn devices_of(&self, name: &str) -> Result<(Vec<u32>, bool), Refused> {
         let resource = self.resources.get(self.find(name)? as usize).ok_or_else(Refused::minor)?;
         let primary = |v: &Volume| resource.machine.state(v.number).is_some_and(|s| s.role == Role::Primary);

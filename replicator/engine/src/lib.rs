@@ -1,38 +1,39 @@
-//! The replicator's engine: resources with their connections and disks on a ring, and their volumes as block devices in the registry.
+//! The replication engine. It runs resources, with their connections and disks, on an io_uring, and registers their volumes as
+//! block devices.
 //!
-//! A [`Replicator`] is a handle that any thread may hold; what it is asked for are the calls of drbdsetup
-//! ([`replicator_conf::request`]). Connections, disks and the machines between them live on one [`reactor::Home`].
+//! A [`Replicator`] is a handle that any thread may hold. It accepts the drbdsetup requests ([`replicator_conf::request`]).
+//! Connections, disks and the state machines between them run on one [`reactor::Home`].
 //!
-//! | module | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | `engine` | the turn, and what lives on the home's thread |
-//! | `resource` | a resource: its machine, volumes, connection, and what the machine wants done |
-//! | `connection` | from nothing to two sockets that both sides mean the same by, and pings |
-//! | `sockets` | sockets on the ring |
-//! | `sealed` | those between two nodes of a cluster: encrypted |
-//! | `stream` | bytes into packets and back |
-//! | [`cluster`] | what a cluster says to a resource whose peer is one of its nodes |
-//! | `door` | what users open of a volume |
-//! | `backing` | a volume's disk, recovered and opened |
-//! | [`local_disk`] | how a block device or an image file is opened |
-//! | `small_sectors` | sectors of 512 bytes on a disk with larger ones |
+//! | `engine` | the state on the reactor thread, and the loop iteration |
+//! | `resource` | a resource with its state machine, volumes and connection; executes the state machine's outputs |
+//! | `connection` | the handshake that establishes both sockets, and pings |
+//! | `sockets` | socket I/O on the ring |
+//! | `sealed` | encrypted connections between cluster nodes |
+//! | `stream` | packet framing |
+//! | [`cluster`] | cluster verdicts for a resource whose peer is a cluster node |
+//! | `door` | a volume's I/O gate |
+//! | `backing` | opening and recovering a backing disk |
+//! | [`local_disk`] | opening a block device or an image file |
+//! | `small_sectors` | 512-byte sectors on a disk with larger ones |
 //! | `disk_watch` | disks that hang or are replaced |
 //! | `revisions` | disks that were rolled back to a snapshot |
-//! | `calls` | the calls of drbdsetup |
-//! | `options` | what drbd.conf's options mean for the machine, also while it runs |
-//! | `wishes` | what an admin wants of a device, and who waits for the answer |
-//! | `suspensions` | for whom requests wait, and for how long |
-//! | `loans` | two primaries, allowed for a migration |
-//! | `leaving` | ends: of a connection, a disk's use, a device, a resource |
-//! | `resize` | disks that grow while the device is in use |
-//! | `happened` | what a machine tells of, for logs, handlers and those who wait |
-//! | `handlers` | the programs of drbd.conf's section `handlers` |
-//! | `questions` | those of them that change nothing |
-//! | `given_up` | data that go after a split brain, and where they are kept |
-//! | `kept` | what makes the resources what they are, for the next process |
-//! | `journal` | how that is saved |
-//! | [`api`] | resources and changes of them as data; `view`, `pace` and `news` make them |
-//! | [`show`] | the same as DRBD's tools print it |
+//! | `calls` | the drbdsetup requests |
+//! | `options` | translation of drbd.conf options for the state machine, and changes at run time |
+//! | `wishes` | administrative actions on a device, and their waiting callers |
+//! | `suspensions` | `suspend-io` callers and timeouts |
+//! | `loans` | temporary allowances for two primaries, for a migration |
+//! | `leaving` | disconnecting, detaching, and deleting devices and resources |
+//! | `resize` | online growth |
+//! | `happened` | dispatch of state machine events to the log, handlers and waiting callers |
+//! | `handlers` | the programs in drbd.conf's `handlers` section |
+//! | `questions` | read-only requests |
+//! | `given_up` | divergence snapshots |
+//! | `kept` | the persisted configuration, for the next process |
+//! | `journal` | incremental saving of that configuration |
+//! | [`api`] | status and events as data, produced by `view`, `pace` and `news` |
+//! | [`show`] | status and events in the formats of DRBD's tools |
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

@@ -1,8 +1,9 @@
-//! Two primaries that somebody allowed while everything ran, as a live migration needs it: that ends by itself.
+//! Temporary allowances for two primaries, granted at run time for a live migration.
 //!
-//! What drbd.conf or `connect` says stays. What `net-options --allow-two-primaries=yes` says beside them ends once both nodes were primary
-//! and one of them is not any more; and after [`UNUSED`] where they never were. Both nodes see that, and come to the same end: a peer that
-//! does not do so by itself is told. It only ends while both are connected: otherwise they would refuse each other when they meet.
+//! A setting from drbd.conf or `connect` is permanent. One from `net-options --allow-two-primaries=yes` alone ends when both
+//! nodes have been primary and one no longer is, or after [`UNUSED`] if they never both were. Both nodes observe this and reach
+//! the same result. A peer that lacks this feature is notified. The allowance ends only while the nodes are connected, because
+//! they would otherwise reject each other at the next handshake.
 
 use std::time::Duration;
 
@@ -18,32 +19,31 @@ use crate::engine::Engine;
 use crate::news::unix_us;
 use crate::resource::Resource;
 
-/// How long it is allowed where both never are primary.
+/// How long the allowance lasts if the nodes never both become primary.
 pub const UNUSED: Duration = Duration::from_secs(600);
-/// A primary whose daemon starts anew is secondary for a moment. Meanwhile only commands are refused.
+/// Grace period, because a primary whose daemon restarts is briefly secondary. During it, only commands are refused.
 const RETURNS: Duration = Duration::from_secs(5);
 
-/// What the option is called.
 const OPTION: &str = "allow-two-primaries";
 
-/// See the module.
+/// A temporary allowance for two primaries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loan {
-    /// Since when, in seconds since 1970.
+    /// When it started, in Unix time.
     at: u64,
-    /// When it ends if nobody uses it, in nanoseconds of the machine's clock.
+    /// When it expires if unused, in nanoseconds of the host's monotonic clock.
     until: u64,
-    /// Both were primary.
+    /// Both nodes have been primary at the same time.
     is_used: bool,
-    /// Since when one of them is not any more.
+    /// When one of them stopped being primary.
     #[serde(skip)]
     over: Option<Mono>,
 }
 
-/// What both nodes are.
+/// The roles of both nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Roles {
-    /// They are not connected, or one of them is to be what it was.
+    /// The nodes are not connected, or one of them is about to regain its former role.
     Unknown,
     BothPrimary,
     Other,
@@ -55,10 +55,10 @@ impl Loan {
         Loan { at: unix_us() / 1_000_000, until, is_used: false, over: None }
     }
 
-    /// Why it ends now, if it does.
+    /// Updates the allowance, and returns the reason if it ends now.
     fn look(&mut self, now: Mono, roles: Roles) -> Option<&'static str> {
         match roles {
-            // Who is away may be a primary whose daemon starts anew, however long that takes.
+            // An absent node may be a primary whose daemon is restarting, however long that takes.
             Roles::Unknown => self.over = None,
             Roles::BothPrimary => (self.is_used, self.over) = (true, None),
             Roles::Other if self.is_used => {
@@ -79,22 +79,23 @@ impl Loan {
         }
     }
 
-    /// For people.
+    /// The allowance as shown in the status.
     pub(crate) fn view(&self) -> api::Loan {
         let until = (!self.is_used).then(|| self.at + UNUSED.as_secs());
         api::Loan { since: self.at, until, is_over: self.over.is_some() }
     }
 }
 
-/// Whether a change of options allows two primaries for a migration alone; `stands`: drbd.conf or `connect` do so anyway.
+/// Whether an option change allows two primaries only temporarily. `stands` is whether drbd.conf or `connect` already allows
+/// them.
 pub(crate) fn lends(changes: &Changes, stands: bool, allowed: bool) -> bool {
     let is_named = changes.settings.iter().any(|(name, _)| name == OPTION);
-    // With --set-defaults it is all of a file.
+    // With --set-defaults, the change is the file's complete configuration.
     allowed && !stands && is_named && !changes.set_defaults
 }
 
 impl Connection {
-    /// After options were changed by an admin of this node.
+    /// Updates the allowance after a local administrator changed the options.
     pub fn lend(&mut self, now: Mono, changes: &Changes) {
         let allowed = self.options.allow_two_primaries;
         if lends(changes, self.allows_two_primaries, allowed) {
@@ -104,7 +105,7 @@ impl Connection {
         }
     }
 
-    /// After the peer's admin changed them.
+    /// Updates the allowance after the peer's administrator changed the options.
     pub fn lend_as_peer(&mut self, now: Mono, settings: &ProtocolSettings) {
         let knows = self.line().is_some_and(|line| line.lends);
         let is_lent = settings.flags.has(ConnectFlags::LENT);
@@ -127,7 +128,8 @@ impl Resource {
         if states.iter().any(is_both) { Roles::BothPrimary } else { Roles::Other }
     }
 
-    /// Whether two primaries are refused though a node that comes back could still be one.
+    /// Whether the allowance is in its grace period: a second promotion is refused, but a restarting node may still return as
+    /// primary.
     pub fn is_loan_over(&self) -> bool {
         let loan = self.connection.as_ref().and_then(|connection| connection.loan.as_ref());
         loan.is_some_and(|loan| loan.over.is_some())
@@ -135,7 +137,7 @@ impl Resource {
 }
 
 impl Engine {
-    /// Ends the permission if it is time, and says when to look again.
+    /// Ends the allowance if it is due, and returns the next deadline.
     pub fn tend_loan(&mut self, key: u32) -> Mono {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };
@@ -153,11 +155,11 @@ impl Engine {
         if is_changed {
             self.keep_loan(key);
         }
-        // Until it can end, each change of the state has it looked at.
+        // An overdue allowance that cannot end yet is rechecked on each state change.
         if due > now { due } else { Mono::NEVER }
     }
 
-    /// From now on there is one primary at most.
+    /// Ends the allowance, so that at most one node may be primary.
     pub fn end_loan(&mut self, key: u32, why: &str) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
@@ -177,7 +179,7 @@ impl Engine {
         self.keep_loan(key);
     }
 
-    /// The next process goes on with it.
+    /// Persists the allowance for the next process.
     pub fn keep_loan(&self, key: u32) {
         let Some(resource) = self.resources.get(key as usize) else { return };
         let loan = resource.connection.as_ref().and_then(|connection| connection.loan.clone());
@@ -202,11 +204,11 @@ mod tests {
         let mut loan = Loan::new(at(0));
         assert_eq!((loan.look(at(1), Roles::Other), loan.due()), (None, at(600)));
         assert_eq!(loan.look(at(2), Roles::BothPrimary), None);
-        // However long the migration takes, and whoever is lost meanwhile.
+        // The allowance lasts however long the migration takes, even if a node is lost meanwhile.
         assert_eq!((loan.look(at(9000), Roles::Unknown), loan.due()), (None, Mono::NEVER));
         assert_eq!((loan.look(at(9001), Roles::Other), loan.due()), (None, at(9006)));
         assert!(loan.view().is_over);
-        // It was its daemon that started anew.
+        // The node's daemon had only restarted.
         assert_eq!(loan.look(at(9002), Roles::BothPrimary), None);
         assert!(!loan.view().is_over);
         assert_eq!(loan.look(at(9010), Roles::Other), None);

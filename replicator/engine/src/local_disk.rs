@@ -12,14 +12,14 @@ use replicator_ondisk::{BLOCK_BYTES, Place};
 /// The pause between two attempts to open a disk that is in use.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// What a disk is opened for.
+/// The access mode of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     /// Reading and writing, with no other user.
     Write,
     /// Reading, with no writer.
     Read,
-    /// Reading, whoever else uses it.
+    /// Reading, regardless of other users.
     Inspect,
 }
 
@@ -62,8 +62,8 @@ pub(crate) fn open_uncached(path: &Path) -> Option<FileDevice> {
     path.is_file().then(|| FileDevice::open(path, options).ok())?
 }
 
-/// Ends the error state that an earlier use of the disk left behind, in which every flush fails. The replicator needs no memory of the
-/// lost writes, because the activity log or the peer's bitmap covers them. `blocking` is a channel to `device`, and `file` is the same
+/// Clears the error state from an earlier use of the disk, in which every flush fails. The replicator need not remember the lost
+/// writes, because the activity log or the peer's bitmap covers them. `blocking` is a channel to `device`, and `file` is the same
 /// device if it is local.
 ///
 /// # Errors

@@ -1,4 +1,4 @@
-//! What happened, for those who listen: the last events in their order, each with a number.
+//! The event log for listeners: the most recent events, in order and numbered.
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -6,18 +6,18 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::api::{Event, News};
 
-/// Events that are kept for those who read slowly.
+/// How many events are retained for slow readers.
 const EVENTS_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
 struct Told {
     events: VecDeque<Event>,
-    /// The number of the first of them.
+    /// The number of the first retained event.
     first: u64,
     is_over: bool,
 }
 
-/// See the module.
+/// A bounded log of events that readers can wait on.
 #[derive(Debug, Default)]
 pub struct Log {
     told: Mutex<Told>,
@@ -31,7 +31,7 @@ pub(crate) fn unix_us() -> u64 {
 }
 
 impl Log {
-    /// One whose numbers are beyond those of the process before, so that who listened to that one knows.
+    /// Creates a log whose numbers start above the previous process's, so that its listeners notice the restart.
     pub fn new() -> Log {
         let told = Told { first: unix_us(), ..Told::default() };
         Log { told: Mutex::new(told), woken: Condvar::new() }
@@ -55,7 +55,7 @@ impl Log {
         self.woken.notify_all();
     }
 
-    /// Nothing will happen any more.
+    /// Closes the log and wakes all readers.
     pub(crate) fn end(&self) {
         self.told().is_over = true;
         self.woken.notify_all();
@@ -67,13 +67,13 @@ impl Log {
         told.first + told.events.len() as u64
     }
 
-    /// Events from number `next` on; where there are none, waits for some, at most for `limit`.
+    /// Returns the events from number `next` on. If there are none, waits for at most `limit`.
     pub fn read(&self, next: u64, limit: Duration) -> News {
         let is_idle = |told: &mut Told| !told.is_over && told.first + told.events.len() as u64 <= next;
         let waited = self.woken.wait_timeout_while(self.told(), limit, is_idle);
         let (told, _) = waited.unwrap_or_else(PoisonError::into_inner);
         let end = told.first + told.events.len() as u64;
-        // A number of an earlier process may be higher than all.
+        // A number from an earlier process may be beyond the end.
         if next < told.first || next > end {
             return News { next: end, anew: true, events: Vec::new() };
         }

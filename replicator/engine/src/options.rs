@@ -1,4 +1,4 @@
-//! Options, as the machine takes them; and those that change while everything runs.
+//! Translates options for the state machine, and changes them at run time.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::disk_watch::DiskPolicy;
 use crate::engine::Engine;
 use crate::resource::Resource;
 
-/// How a volume behaves.
+/// Builds the state machine's configuration for a volume.
 pub(crate) fn volume_config(
     number: u16,
     disk: &DiskOptions,
@@ -52,7 +52,7 @@ pub(crate) fn volume_config(
         _ => has_max_rate.then_some(disk.c_max_rate_kib_per_second),
     };
     let resync_bytes_per_second = kib_per_second.map(|rate| u64::from(rate) * 1024);
-    // 0 means that nobody is spared.
+    // 0 means that the resync does not yield to application I/O.
     let least = Some(u64::from(disk.c_min_rate_kib_per_second) * 1024).filter(|rate| *rate > 0);
     VolumeConfig {
         resync_bytes_per_second,
@@ -78,7 +78,7 @@ fn ordering_word(ordering: Ordering) -> &'static str {
     }
 }
 
-/// Whether the protocol goes with the other options.
+/// Checks that the protocol is compatible with the other options.
 pub(crate) fn check_protocol(options: &NetOptions) -> Result<(), Refused> {
     if options.allow_two_primaries && options.protocol != Protocol::C {
         return Err(Refused::new(139, "Protocol C required".into()));
@@ -149,7 +149,7 @@ fn wrong(why: impl std::fmt::Display) -> Refused {
 }
 
 impl Engine {
-    /// Says once which of the options that somebody set change nothing.
+    /// Logs once for each configured option that has no effect.
     pub fn tell_idle(&mut self, whose: &str, set: Vec<(&'static Spec, String)>) {
         for (option, value) in set {
             if let Some(why) = idle(option)
@@ -160,7 +160,7 @@ impl Engine {
         }
     }
 
-    /// A volume behaves as its disk's options say from now on.
+    /// Applies new disk options to a volume.
     pub fn configure(&mut self, minor: u32, options: &DiskOptions) -> Result<(u32, u16), Refused> {
         let (key, number) = self.find_minor(minor)?;
         if let Some(resource) = self.resources.get_mut(key as usize) {
@@ -211,7 +211,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Changes how a connection behaves; a peer that is there hears of it.
+    /// Changes a connection's options, and notifies the peer if it is connected.
     pub fn change_net(&mut self, local: &Address, peer: &Address, changes: &Changes) -> Result<(), Refused> {
         let key = self.find_connection((socket_address(local)?, socket_address(peer)?))?;
         let now = self.now;
@@ -245,7 +245,7 @@ impl Engine {
         Ok(())
     }
 
-    /// What both sides agreed on follows the options.
+    /// Updates the negotiated parameters from the current options.
     pub fn agree_anew(&mut self, key: u32) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &resource.connection else { return };
@@ -259,7 +259,7 @@ impl Engine {
 }
 
 impl Resource {
-    /// Hands all options to the machine.
+    /// Passes all options to the state machine.
     pub fn configure(&mut self) {
         let guarded = self.is_guarded();
         let net = self.connection.as_ref().map(|c| &c.options);
@@ -267,7 +267,7 @@ impl Resource {
         for volume in self.volumes.values_mut() {
             let mut config = volume_config(volume.number, &volume.options, &self.options, net);
             if guarded {
-                // Whatever the file says: both would go on, each with data of its own.
+                // Override drbd.conf. Otherwise, both nodes would continue and their data would diverge.
                 config.rules.fencing = Fencing::ResourceAndStonith;
             }
             volume.write_ordering = ordering_word(config.ordering);
@@ -301,7 +301,7 @@ mod tests {
         format!("{:?}", (of_volume, timers, secret, &config, connection.policies(), connection.sync_param()))
     }
 
-    /// Values of an option that differ from each other.
+    /// Distinct sample values of an option.
     fn values(kind: Kind) -> Vec<String> {
         match kind {
             Kind::Switch { .. } => vec!["yes".into(), "no".into()],

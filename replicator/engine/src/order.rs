@@ -7,7 +7,7 @@ use replicator_wire::{ConnectionState as Conn, State};
 use crate::disk_watch::DiskPolicy;
 use crate::engine::Engine;
 
-/// What a device's turn depends on.
+/// A device's position in the resync order, and its state.
 #[derive(Clone, Copy, Debug)]
 struct Place {
     resource: u32,
@@ -18,23 +18,23 @@ struct Place {
 }
 
 impl Place {
-    /// Whether others that come after this one wait for it.
+    /// Whether the devices after this one must wait for it.
     fn holds_up(&self) -> bool {
         let resyncs = (Conn::SyncSource..=Conn::PausedSyncT).contains(&self.state.connection);
         resyncs || self.state.paused_after || self.state.paused_by_peer || self.state.paused_by_user
     }
 }
 
-/// Whether one of the devices before this one, however far, comes first.
+/// Whether any direct or indirect predecessor holds up this device.
 fn waits(places: &BTreeMap<u32, Place>, minor: u32) -> bool {
     let before = |minor: u32| places.get(&minor).and_then(|place| place.after);
     let chain: Vec<u32> = std::iter::successors(before(minor), |&m| before(m)).take(places.len()).collect();
-    // In a circle everybody would wait for ever: nobody does.
+    // In a cycle every device would wait forever, so none waits.
     !chain.contains(&minor) && chain.iter().filter_map(|minor| places.get(minor)).any(Place::holds_up)
 }
 
 impl Engine {
-    /// Has each resync wait, or go on, as its turn is.
+    /// Pauses or resumes each resync according to the order.
     pub fn order_resyncs(&mut self) {
         if !self.has_resync_order {
             return;
@@ -77,7 +77,7 @@ mod tests {
         let who = |places: &BTreeMap<u32, Place>| [0, 1, 2].map(|minor| waits(places, minor));
         assert_eq!(who(&line(Conn::SyncSource)), [false, true, true]);
         assert_eq!(who(&line(Conn::Connected)), [false; 3]);
-        // A device that is not there, and one that would wait for itself.
+        // A dependency on a missing device, and a cycle.
         assert!(!waits(&places(&[(1, Some(7), Conn::SyncTarget)]), 1));
         let round = places(&[(0, Some(1), Conn::SyncSource), (1, Some(0), Conn::SyncSource)]);
         assert!(!waits(&round, 0) && !waits(&round, 1));

@@ -1,4 +1,4 @@
-//! How fast a resync or verify is, and how far.
+//! The speed and progress of a resync or verify.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,18 +7,17 @@ use base::Mono;
 
 use crate::api::Progress;
 
-/// A mark is at least so much younger than the one before it.
+/// Minimum interval between samples.
 const BETWEEN: Duration = Duration::from_secs(3);
-/// The speed is told over so many marks.
+/// The number of samples over which the speed is averaged.
 const MARKS: usize = 8;
 const BLOCK_BYTES: u64 = 4096;
 
-/// See the module.
 #[derive(Clone, Debug)]
 pub(crate) struct Pace {
     began: Mono,
     blocks: u64,
-    /// When somebody looked, and what was left then.
+    /// Samples: the time of a query, and the blocks remaining then.
     marks: VecDeque<(Mono, u64)>,
 }
 
@@ -27,9 +26,9 @@ impl Pace {
         Pace { began: now, blocks, marks: VecDeque::from([(now, blocks)]) }
     }
 
-    /// Where it is with `left` blocks to go.
+    /// The progress with `left` blocks remaining.
     pub fn at(&mut self, now: Mono, left: u64) -> Progress {
-        // Blocks that were written meanwhile count as well.
+        // Blocks that were written in the meantime add to the total.
         self.blocks = self.blocks.max(left);
         let speed = |(since, was): (Mono, u64)| {
             let seconds = now.since(since).as_secs_f64();
@@ -61,7 +60,7 @@ mod tests {
         let began = Mono::from_nanos(0);
         let mut pace = Pace::new(began, 10_000);
         let at = |seconds: u64| began + Duration::from_secs(seconds);
-        // 100 blocks in a second, then 10.
+        // 100 blocks per second, then 10.
         for seconds in 1..=50 {
             pace.at(at(seconds), 10_000 - seconds * 100);
         }
@@ -72,7 +71,7 @@ mod tests {
         assert_eq!(progress.bytes_per_second, 10.0 * 4096.0);
         assert_eq!(progress.mean_bytes_per_second, 55.0 * 4096.0);
         assert_eq!((progress.ratio(), progress.seconds_left()), (0.55, Some(450.0)));
-        // More to do than there was.
+        // More blocks remain than there were at the start.
         assert_eq!(pace.at(at(101), 20_000).ratio(), 0.0);
     }
 }

@@ -1,4 +1,4 @@
-//! Calls that change nothing.
+//! Read-only requests.
 
 use replicator_conf::request::{Action, Answer, Request};
 use replicator_wire::{ConnectionState, DiskState, Role};
@@ -9,7 +9,7 @@ use crate::show::{self, Style};
 use crate::view::state_of;
 
 impl Engine {
-    /// Answers a question; none where `request` is one for a change.
+    /// Answers a read-only request. Returns `None` for any other request.
     pub fn question(&mut self, request: &Request) -> Option<Answer> {
         let said = match request {
             Request::Status { resource: None } => Ok(self.status_of_all()),
@@ -54,7 +54,7 @@ impl Engine {
             let uuids = resource.machine.uuids(number);
             uuids.ok_or_else(|| Refused::new(138, "Device does not have a disk-config".into()).at(minor))
         };
-        // A device that has nothing at all, as DRBD calls that.
+        // DRBD calls a device in this state Unconfigured.
         let is_bare = state.disk == DiskState::Diskless
             && state.connection == ConnectionState::StandAlone
             && state.role == Role::Secondary;

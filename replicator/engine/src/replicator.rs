@@ -1,4 +1,4 @@
-//! The handle on the engine, for any thread.
+//! A handle to the engine that any thread can use.
 
 use std::fmt;
 use std::io;
@@ -25,33 +25,33 @@ use crate::suspensions::Caller;
 use crate::wishes::Peer;
 use crate::{api, show};
 
-/// How long the engine may take for a look.
+/// Timeout for a simple call to the engine.
 pub(crate) const QUICK: Duration = Duration::from_secs(5);
-/// How long a peer, a disk or a resync may take for something that somebody waits for.
+/// Timeout for an operation that waits for the peer, a disk or a resync.
 pub(crate) const SLOW: Duration = Duration::from_secs(60);
 
-/// How long a disk that is to go by force has for its last answers.
+/// How long a forcibly detached disk has to complete its remaining requests.
 const FORCED: Duration = Duration::from_secs(2);
 /// How long a promotion may wait for the handler that fences the peer.
 const HANDLER: Duration = Duration::from_secs(660);
-/// How long the kernel may hold disks and ports of a process that was killed: its requests to disks end after it.
+/// How long the kernel may hold the disks and ports of a killed process, whose disk requests outlive it.
 const LEGACY: Duration = Duration::from_secs(5);
-/// Says that this node does not have an address.
+/// Marks the error that this node does not have an address.
 const NO_ADDRESS: &str = "Failure: (102)";
-/// Says that a disk cannot be opened.
+/// Marks the error that a disk cannot be opened.
 const NO_DISK: &str = "Failure: (104)";
-/// Before that is tried again.
+/// Retry delay after either of those errors.
 const LATE: Duration = Duration::from_secs(2);
-/// Before something is asked again that something else was in the way of.
+/// Retry delay for a request that conflicted with another operation.
 pub(crate) const PAUSE: Duration = Duration::from_millis(20);
 
-/// Runs a handler of drbd.conf for a device, and gives its exit code.
+/// Runs a drbd.conf handler for a device and returns its exit code.
 pub type Handler = dyn Fn(&str, u32) -> Option<i32> + Send + Sync;
 
-/// How handlers are run.
+/// The shared function that runs handlers.
 pub(crate) type Helper = Arc<Handler>;
 
-/// See the module.
+/// The thread-safe handle through which the node controls replication.
 pub struct Replicator {
     pub(crate) engine: ResidentRef<Engine>,
     cluster: Arc<dyn Cluster>,
@@ -79,7 +79,7 @@ fn silent() -> Answer {
     }
 }
 
-/// A disk that answers nothing is not given back.
+/// The error for a disk that cannot be detached because it hangs.
 fn hangs(minor: u32) -> Answer {
     let words = format!(
         "{minor}: the disk has not answered for {} s, and has requests: `drbdadm detach --force` goes on without it\n",
@@ -89,7 +89,7 @@ fn hangs(minor: u32) -> Answer {
 }
 
 impl Replicator {
-    /// Starts the engine on `home`. Its devices go into `registry`.
+    /// Starts the engine on the reactor `home`. Its devices are added to `registry`.
     pub fn start(
         home: &Home,
         registry: &Arc<Registry>,
@@ -120,20 +120,20 @@ impl Replicator {
         })
     }
 
-    /// Detects disks that were rolled back, by records in `directory`. To be called before there are resources.
+    /// Enables the detection of rolled-back disks, with records in `directory`. Call this before creating resources.
     ///
     /// # Errors
-    /// The thread that writes them cannot be started.
+    /// The thread that writes the records cannot be started.
     pub fn record_revisions_in(&self, directory: std::path::PathBuf) -> io::Result<()> {
         self.revisions.start(directory)
     }
 
-    /// Does what was asked for, and waits until it is done.
+    /// Executes a request and waits for it to finish.
     pub fn call(&self, request: &Request) -> Answer {
         self.call_by(request, &Caller::default())
     }
 
-    /// The same for somebody whom requests may wait for.
+    /// Executes a request on behalf of `by`, which identifies the owner of an I/O suspension.
     pub fn call_by(&self, request: &Request, by: &Caller) -> Answer {
         let answer = match request {
             &Request::Device { minor, action: Action::SuspendIo } => {
@@ -151,7 +151,7 @@ impl Replicator {
             Request::Down { resource } => self.down(resource),
             Request::Connect { resource, peer, .. } => {
                 let (name, has_peer) = (resource.clone(), self.cluster.has_peer(resource, peer));
-                // Where it does not answer, the call that follows says so.
+                // If the engine does not reply, the next call reports that.
                 let _ = self.engine.ask(QUICK, move |engine| engine.set_has_peer(&name, has_peer));
                 self.ask(request)
             }
@@ -180,7 +180,7 @@ impl Replicator {
         self.wait(patience(request), move |engine| engine.call(&asked))
     }
 
-    /// Waits for what a call gives. What something else was in the way of is asked again.
+    /// Runs `call` on the engine and waits for its reply. Retries while another operation conflicts.
     pub(crate) fn wait(
         &self,
         patience: Duration,
@@ -227,7 +227,7 @@ impl Replicator {
         }
         let before = self.kept_mut().disk_bytes.get(&minor).copied();
         let prepared = backing::prepare(&self.registry, disk, meta_disk).or_else(|refused| {
-            // It may have grown while nobody used it.
+            // The disk may have grown while it was detached.
             let grown =
                 before.filter(|before| backing::has_grown(&self.registry, disk, *before).unwrap_or_default());
             let Some(before) = grown else { return Err(refused) };
@@ -250,7 +250,7 @@ impl Replicator {
         attached.map_or_else(|refused| refused.at(minor).answer(), |()| crate::calls::ok(String::new()))
     }
 
-    /// Takes a device its disk: in order, where that answers soon.
+    /// Forcibly detaches a device's disk. The detach is orderly if the disk responds promptly.
     fn force_off(&self, minor: u32) -> Answer {
         let forced = self.ask(&Request::Detach { minor, force: true });
         let is_gone = || {
@@ -260,7 +260,7 @@ impl Replicator {
         if forced.code != 0 || is_gone() {
             return forced;
         }
-        // An engine that is gone has no disk either.
+        // If the engine is gone, so is its use of the disk.
         let _ = self.engine.ask(QUICK, move |engine: &mut Engine| {
             engine.look_at_the_clock();
             engine.let_go_of_disk(minor);
@@ -307,11 +307,11 @@ impl Replicator {
         }
     }
 
-    /// Leaves all peers in order, so that none of them freezes or fences because this daemon ends.
+    /// Disconnects gracefully from all peers, so that none of them suspends I/O or fences this node because the daemon stops.
     pub fn stand_down(&self, limit: Duration) {
         let end = Instant::now() + limit;
         let names: Vec<String> = self.kept().resources().map(|(name, _)| name.to_owned()).collect();
-        // If the engine does not answer, the calls below say so.
+        // If the engine does not reply, the calls below report that.
         let _ = self.engine.ask(QUICK, Engine::revise_all);
         for name in names {
             let left = end.saturating_duration_since(Instant::now());
@@ -327,7 +327,7 @@ impl Replicator {
         self.revisions.record();
     }
 
-    /// Everything that there is; none where the engine does not answer in time.
+    /// The state of all resources, or `None` if the engine does not reply in time.
     pub fn view(&self) -> Option<Vec<api::Resource>> {
         let view = |engine: &mut Engine| {
             engine.look_at_the_clock();
@@ -336,12 +336,12 @@ impl Replicator {
         self.engine.ask(QUICK, view).ok()
     }
 
-    /// What happens, for those who listen.
+    /// The event log.
     pub fn news(&self) -> Arc<Log> {
         Arc::clone(&self.news)
     }
 
-    /// Everything that there is, as events, and where those begin that follow.
+    /// The full current state as events, with the position of the events that follow.
     pub fn begin_news(&self) -> Option<api::News> {
         let begin = |engine: &mut Engine| {
             engine.look_at_the_clock();
@@ -354,28 +354,29 @@ impl Replicator {
         Some(api::News { next, anew: true, events })
     }
 
-    // What outlives this process.
+    // The configuration that outlives this process.
 
     pub(crate) fn kept_mut(&self) -> MutexGuard<'_, Kept> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What makes the resources what they are.
+    /// A copy of the persisted configuration.
     pub fn kept(&self) -> Kept {
         self.kept_mut().clone()
     }
 
-    /// Reads the same without a copy. `read` must not block.
+    /// Reads the persisted configuration without copying it. `read` must not block.
     pub fn with_kept<T>(&self, read: impl FnOnce(&Kept) -> T) -> T {
         read(&self.kept_mut())
     }
 
-    /// The next process does not attach the disk of a device.
+    /// Prevents the next process from attaching a device's disk.
     pub fn forget_disk(&self, minor: u32) {
         self.kept_mut().note(&Request::Detach { minor, force: true });
     }
 
-    /// Tells a resource what the cluster says of its peer, and waits until that is so: for as long as it takes, since others build on it.
+    /// Delivers a cluster verdict to a resource and waits until it has been applied. There is no timeout, because others rely on
+    /// the result.
     pub fn heed(&self, resource: &str, word: &Word) {
         let name = resource.to_owned();
         let heed = move |engine: &mut Engine, word: Word| {
@@ -385,7 +386,7 @@ impl Replicator {
         loop {
             let (heed, word) = (heed.clone(), word.clone());
             match self.engine.ask(QUICK, move |engine| heed(engine, word)) {
-                // An engine that is gone answers nobody.
+                // An engine that is gone completes no more requests.
                 Ok(_) | Err(AskError::Gone) => return,
                 Err(AskError::TimedOut) => {
                     tracing::error!("drbd {resource}: the replicator does not hear what the cluster says");
@@ -394,13 +395,13 @@ impl Replicator {
         }
     }
 
-    /// Whether a resource waits for a word of the cluster, and could go on with it.
+    /// Whether a resource is waiting for a cluster verdict and has the data to continue.
     pub fn waits_for_word(&self, resource: &str) -> bool {
         let name = resource.to_owned();
         self.engine.ask(QUICK, move |engine| engine.waits_for_word(&name)).unwrap_or_default()
     }
 
-    /// Calls again while something is in the way, for as long as that may be the process before.
+    /// Retries a failing request until `until`, because the previous process may still hold a disk or port.
     fn call_until(&self, request: &Request, until: Instant) -> Answer {
         loop {
             let answer = self.call(request);
@@ -411,15 +412,15 @@ impl Replicator {
         }
     }
 
-    /// Makes the resources of an earlier process. What cannot be done is said, and the rest is done.
+    /// Restores an earlier process's resources. Continues after failures, and returns their messages.
     ///
-    /// Who was primary becomes that again once the peer says that it is not, or where the peer was gone before.
+    /// A former primary is promoted again once the peer confirms that it is not primary, or if the peer was already absent.
     pub fn restore(self: &Arc<Self>, kept: &Kept) -> Vec<String> {
         let until = Instant::now() + LEGACY;
         {
             let mut own = self.kept_mut();
             own.disk_bytes.clone_from(&kept.disk_bytes);
-            // The engine takes them when it makes the device and the connection.
+            // The engine picks these up when it creates the device and the connection.
             own.suspensions.clone_from(&kept.suspensions);
             own.loans.clone_from(&kept.loans);
         }
@@ -430,7 +431,7 @@ impl Replicator {
                 |done| done.map_or_else(|e| e.answer(), |()| crate::calls::ok(String::new())),
             )
         };
-        // Where the cluster says who goes on, nobody is primary before both are the same.
+        // If the cluster decides which node continues, neither becomes primary before both have the same data.
         let asks_cluster = |resource: &str| {
             let fences = |volume: &KeptVolume<'_>| {
                 volume.disk.is_some_and(|(.., options)| options.fencing == Fencing::ResourceAndStonith)
@@ -449,7 +450,7 @@ impl Replicator {
             Request::NewMinor { resource, minor, .. } => {
                 let answer = self.call_until(request, until);
                 if kept.is_primary(*minor) && !asks_cluster(resource) {
-                    // As soon as it has its disk, users' requests are here again: they wait.
+                    // Application requests resume as soon as the device has its disk, and must wait.
                     returns(*minor, Peer::IsToBeCalled);
                 }
                 answer
@@ -475,7 +476,7 @@ impl Replicator {
                     MetaDisk::Internal => [disk, disk],
                     MetaDisk::Whole(other) | MetaDisk::Indexed(other, _) => [disk, other],
                 };
-                // Parts that bring them start after this one: there is no use in waiting here.
+                // The subsystems that provide such disks start after this one, so waiting here is pointless.
                 if disks.iter().any(|disk| remote::is_name(disk) || backing::is_volume(disk)) {
                     self.attach_again(*minor, request)
                 } else {
@@ -484,7 +485,7 @@ impl Replicator {
             }
             other => self.call_until(other, until),
         };
-        // Who comes back as primary asks its peer: there has to be a connection.
+        // Promote last, because a returning primary needs a connection to consult its peer.
         let promotes =
             |request: &&Request| matches!(request, Request::Device { action: Action::Primary { .. }, .. });
         let (last, first): (Vec<_>, Vec<_>) = kept.requests.iter().partition(promotes);
@@ -494,7 +495,7 @@ impl Replicator {
 }
 
 impl Replicator {
-    /// Attaches a remote disk or a volume, now or once it is there.
+    /// Attaches a remote disk or a logical volume, now or when it appears.
     fn attach_again(self: &Arc<Self>, minor: u32, request: &Request) -> Answer {
         let answer = self.call(request);
         if !answer.complaint.contains(NO_DISK) {
@@ -506,7 +507,7 @@ impl Replicator {
         crate::calls::ok(String::new())
     }
 
-    /// Calls until the complaint is not that `what` is `missing`: networks and servers may come after the daemon.
+    /// Retries in the background while the error contains `missing`, because networks and servers may come up after the daemon.
     fn call_later(self: &Arc<Self>, what: String, request: Request, missing: &'static str) {
         let me = Arc::downgrade(self);
         let body = move || {
@@ -514,7 +515,7 @@ impl Replicator {
                 std::thread::sleep(LATE);
                 let Some(me) = me.upgrade() else { return };
                 if !me.kept_mut().requests.contains(&request) {
-                    // Somebody has decided otherwise.
+                    // The configuration has changed in the meantime.
                     return;
                 }
                 let answer = me.call(&request);
@@ -543,7 +544,7 @@ fn patience(request: &Request) -> Duration {
         Request::Device { action: Action::WaitConnect { timeout_seconds, .. }, .. } => {
             Duration::from_secs((*timeout_seconds).into())
         }
-        // A handler may have to be run before.
+        // A promotion may have to run a handler first.
         Request::Device { action: Action::Primary { .. }, .. } => HANDLER,
         _ => SLOW,
     }

@@ -1,7 +1,7 @@
-//! Disks that grow while the device is in use.
+//! Online growth of disks.
 //!
-//! Metadata at the end of a disk have to move. For that moment the node gives the device up, as a daemon that ends does: its users wait,
-//! the peer is left in order, and is met again with the new size.
+//! Metadata at the end of a disk has to move. During the move, the node releases the device as a stopping daemon does:
+//! application I/O waits, and the node disconnects gracefully and then reconnects with the new size.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -20,10 +20,11 @@ use crate::kept::Kept;
 use crate::replicator::{PAUSE, QUICK, Replicator, SLOW};
 use crate::wishes::Peer;
 
-/// For the nodes to meet again, once the metadata have moved.
+/// Timeout for reconnecting after the metadata has moved.
 const MEETING: Duration = Duration::from_secs(5);
 
-/// Primaries that have given their role up to grow, by minor, and until when they should have it again; none: they are still at it.
+/// Primaries that have demoted in order to grow, by minor, with the deadline for regaining the role. `None` while the growth is
+/// in progress.
 #[derive(Default)]
 pub(crate) struct Growing(Mutex<BTreeMap<u32, Option<Instant>>>);
 
@@ -33,7 +34,7 @@ impl Growing {
     }
 }
 
-/// How a device grows.
+/// The parameters of a resize.
 #[derive(Clone, Copy)]
 struct Growth {
     /// The new value of the option `size`, in sectors.
@@ -42,17 +43,17 @@ struct Growth {
     peer: Peer,
 }
 
-/// Devices whose peer has a larger disk: perhaps this node's has grown, too.
+/// Reports devices whose peer's disk has grown, because this node's disk may have grown too.
 pub(crate) struct Grown(Sender<u32>);
 
 impl Grown {
     pub fn tell(&self, minor: u32) {
-        // Nobody listens any more at the end.
+        // The receiver is gone during shutdown.
         let _ = self.0.send(minor);
     }
 }
 
-/// The other end.
+/// The receiving end of `Grown`.
 pub(crate) struct PeersGrew(Mutex<Option<Receiver<u32>>>);
 
 pub(crate) fn grown() -> (Grown, PeersGrew) {
@@ -61,7 +62,7 @@ pub(crate) fn grown() -> (Grown, PeersGrew) {
 }
 
 impl Engine {
-    /// So many sectors of a device's disks are used; 0: all.
+    /// Limits a device to this many sectors of its disks; 0 means no limit.
     pub fn limit(&mut self, minor: u32, sectors: u64) -> Result<(), Refused> {
         let (key, number) = self.find_minor(minor)?;
         let resource = self.resources.get_mut(key as usize).ok_or_else(Refused::minor)?;
@@ -86,8 +87,8 @@ impl Engine {
 }
 
 impl Replicator {
-    /// Grows this node's part of devices whose peer's disk has grown, for as long as there is a replicator. Each time `keep` is called:
-    /// what [`Replicator::kept`] gives says where the metadata are now.
+    /// Grows a device on this node whenever its peer's disk has grown, for as long as the replicator exists. Calls `keep` each
+    /// time, because [`Replicator::kept`] then has the new location of the metadata.
     pub fn follow_peers(self: &Arc<Self>, keep: impl Fn() + Send + 'static) -> std::io::Result<()> {
         let told = self.peers_grew.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(told) = told else { return Ok(()) };
@@ -105,13 +106,13 @@ impl Replicator {
         std::thread::Builder::new().name("replica-grow".into()).spawn(body).map(drop)
     }
 
-    /// Whether a device that is no primary now is so only for the moment that it needs to grow.
+    /// Whether a device is only briefly secondary, because it is growing.
     pub fn regains_role(&self, minor: u32) -> bool {
         let growing = self.growing.0.lock().unwrap_or_else(PoisonError::into_inner);
         growing.get(&minor).is_some_and(|until| until.is_none_or(|until| Instant::now() < until))
     }
 
-    /// Uses what a device's disk has grown by, up to `limit` sectors where that is not 0.
+    /// Grows a device into the new space on its disk, up to `limit` sectors unless that is 0.
     pub(crate) fn resize(
         &self,
         minor: u32,
@@ -119,12 +120,12 @@ impl Replicator {
         assume_clean: bool,
         assume_peer_has_space: bool,
     ) -> Answer {
-        // A peer that is there says itself what it has.
+        // A connected peer reports its own size.
         let is_connected = self.is_connected(minor);
         let is_alone = assume_peer_has_space && !is_connected;
         let peer = if is_connected { Peer::IsToCome } else { Peer::WasGone };
         let set_limit = |sectors| {
-            // Nodes that meet take the smaller of their limits, so the new one is sent after they have met.
+            // The handshake takes the smaller of the two limits, so the new limit is sent after it.
             let deadline = Instant::now() + MEETING;
             while is_connected && sectors > 0 && !self.is_connected(minor) && Instant::now() < deadline {
                 std::thread::sleep(PAUSE);
@@ -168,7 +169,7 @@ impl Replicator {
         grown
     }
 
-    /// Gives a device up for as long as `move_to_end` takes, and makes it again as `kept` has it.
+    /// Releases a device while `move_to_end` runs, and then restores it from `kept`.
     fn grow(
         &self,
         kept: &Kept,
@@ -178,11 +179,11 @@ impl Replicator {
     ) -> Result<(), Refused> {
         let is_it = name.to_owned();
         Self::done(&self.wait(SLOW, move |engine| engine.stand_down(&is_it)))?;
-        // It goes whatever becomes of the device, and then it is waited for.
+        // Force the detach regardless of the device's state, then wait for it to finish.
         Self::done(&self.ask(&Request::Detach { minor, force: true }))?;
         Self::done(&self.ask(&Request::Detach { minor, force: false }))?;
         let moved = move_to_end();
-        // Whatever became of that, the device is needed again.
+        // Restore the device even if the move failed.
         self.kept_mut().loans.clone_from(&kept.loans);
         let again = kept.requests.iter().filter(|request| match request {
             Request::Attach { minor: of, .. } => *of == minor,
@@ -193,7 +194,8 @@ impl Replicator {
             again.partition(|request| matches!(request, Request::Attach { .. }));
         let mut made: Vec<Answer> = disks.into_iter().map(|request| self.call(request)).collect();
         if let Some(sectors) = limit {
-            // Before the nodes meet, or they would use all that they have. The caller sets it again, and reports a refusal.
+            // Set the limit before the handshake, or the nodes would use all their space. The caller sets it again and reports a
+            // refusal.
             let _ = self.limit(minor, sectors);
         }
         made.extend(connections.into_iter().map(|request| self.call(request)));
@@ -225,7 +227,7 @@ impl Replicator {
         state.is_some_and(|state| state.connection >= ConnectionState::Connected)
     }
 
-    /// What the device's disk had when it was opened.
+    /// The size of the device's disk when it was opened.
     fn disk_bytes(&self, minor: u32) -> Result<u64, Refused> {
         let bytes = move |engine: &mut Engine| {
             let (key, number) = engine.find_minor(minor)?;
@@ -245,7 +247,7 @@ impl Replicator {
     }
 }
 
-/// Whether a disk has room for what is there already: the device, which does not get smaller, and the data that the disk itself had.
+/// Checks that a disk is large enough for the device, which cannot shrink, and for the data that the disk itself held.
 pub fn holds_all(device_sectors: u64, disk: &Attachment) -> Result<(), String> {
     let has = disk.data_sectors;
     if has < device_sectors {

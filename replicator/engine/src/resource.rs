@@ -1,4 +1,4 @@
-//! A resource as the engine has it, and what its machine wants done.
+//! The engine's view of a resource, and the execution of its state machine's outputs.
 
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
@@ -32,36 +32,36 @@ use crate::suspensions::Suspensions;
 use crate::view::peer_was;
 use crate::wishes::Awaited;
 
-/// What a volume's disk is reached by.
+/// The channels to a volume's attached disk.
 pub(crate) struct Disk {
     pub path: String,
     data: Rc<Tether>,
-    /// The layer before the data, which `data` goes through.
+    /// The copy-on-write layer, through which `data` goes.
     pub keeper: Keeper,
     metadata: Rc<Tether>,
     layout: Layout,
-    /// What it had when it was opened.
+    /// The disk's size when it was opened.
     pub bytes: u64,
-    /// How much of it is for data.
+    /// The size of the data area.
     pub data_sectors: u64,
     pub block_bytes: u32,
-    /// Somebody was told of an error of it.
+    /// An error of this disk has been logged.
     has_erred: bool,
-    /// The handler `local-io-error` has run for it.
+    /// The `local-io-error` handler has run for this disk.
     pub has_run_handler: bool,
     pub progress: Progress,
     /// The revision of the last superblock that was submitted.
     revision: u64,
     /// The data disk, if it is local.
     file: Option<FileDevice>,
-    /// The same image file without the page cache, and the channel to it from the first verify on.
+    /// The same image file without the page cache. Its channel is opened by the first verify.
     uncached: Option<(FileDevice, Option<Rc<Tether>>)>,
-    /// What `data` and `metadata` lead to.
+    /// The underlying channels of `data` and `metadata`.
     below: [Weak<dyn Channel>; 2],
     _open_path: Option<Arc<OpenPath>>,
 }
 
-/// Where a request goes.
+/// The channel that a request uses.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Route {
     Data,
@@ -71,14 +71,14 @@ enum Route {
 }
 
 impl Disk {
-    /// Everything that it still has fails.
+    /// Fails all requests in flight.
     pub fn let_go(&self) {
         self.data.cut();
         self.metadata.cut();
         self.uncached.iter().filter_map(|(_, channel)| channel.as_ref()).for_each(|channel| channel.cut());
     }
 
-    /// Closes it. The channels that are returned exist until the disk has answered every request.
+    /// Closes the disk. The returned channels exist until the disk has completed every request.
     pub fn close(self) -> Vec<(String, Weak<dyn Channel>)> {
         self.let_go();
         self.below.iter().map(|channel| (self.path.clone(), Weak::clone(channel))).collect()
@@ -109,7 +109,7 @@ impl Disk {
     }
 }
 
-/// See the module.
+/// The engine's state for one volume.
 pub(crate) struct Volume {
     pub number: u16,
     pub minor: u32,
@@ -121,24 +121,24 @@ pub(crate) struct Volume {
     pub options: DiskOptions,
     /// A promotion may run the fence-peer handler.
     pub may_fence: bool,
-    /// Whatever the handler can do, this node is to be primary.
+    /// The promotion is forced, whatever the handler's result.
     pub forces: bool,
-    /// Its place among the devices that users have.
+    /// Its index in the engine's table of devices.
     pub place: u32,
     pub done: Done,
     pub write_ordering: &'static str,
     pub peer_was: PeerWas,
-    /// A resync that runs.
+    /// The progress of a running resync.
     pub pace: Option<Pace>,
     pub making: Making,
-    /// For whom requests wait.
+    /// The callers that have suspended I/O.
     pub suspensions: Suspensions,
-    /// The state that listeners know.
+    /// The state as last reported to listeners.
     pub told: State,
 }
 
 impl Volume {
-    /// One without a disk.
+    /// Creates a diskless volume.
     pub fn new(
         (number, minor, place): (u16, u32, u32),
         device: Arc<ServedDevice>,
@@ -170,13 +170,13 @@ impl Volume {
 }
 
 impl Drop for Volume {
-    /// Its users may have the door for longer.
+    /// Releases the disk, because users may hold the I/O gate for longer.
     fn drop(&mut self) {
         self.shortcut.set_disk(None);
     }
 }
 
-/// See the module.
+/// The engine's state for one resource.
 pub(crate) struct Resource {
     pub name: String,
     pub machine: Machine,
@@ -184,18 +184,18 @@ pub(crate) struct Resource {
     pub connection: Option<Connection>,
     pub waiters: Vec<(Awaited, SyncSender<Reply>)>,
     pub options: ResourceOptions,
-    /// The fence-peer handler has worked, and the peer was not let in again since.
+    /// The `fence-peer` handler succeeded, and the peer has not been unfenced since.
     pub has_fenced: bool,
     /// The peer may have been fenced by an earlier daemon, so `unfence-peer` runs once it is up to date.
     pub may_have_fenced: bool,
     /// The value of `since` for which `fence-peer` is running.
     pub fencing_since: Option<Mono>,
-    /// When it was made, or had its peer last: what a handler says of an earlier time does not count.
+    /// When the resource was created or last connected. Results of handlers that started earlier are ignored.
     pub since: Mono,
     pub guard: Guard,
 }
 
-/// A request that a disk has not answered.
+/// A disk request in flight.
 pub(crate) struct DiskIo {
     pub resource: u32,
     pub volume: u16,
@@ -204,7 +204,7 @@ pub(crate) struct DiskIo {
     purpose: Purpose,
 }
 
-/// What a request to a disk is for.
+/// The purpose of a disk request.
 enum Purpose {
     Data(DiskToken),
     Metadata(IoId),
@@ -217,20 +217,20 @@ enum Purpose {
 }
 
 impl Engine {
-    /// Calls a resource's machine, and does what it wants.
+    /// Calls a resource's state machine and schedules the execution of its outputs.
     pub fn machine(&mut self, key: u32, call: impl FnOnce(&mut Machine, &mut Cx<'_>)) {
         let pool = self.ring.pool().clone();
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let mut cx = Cx { now: self.now, entropy: &mut SystemEntropy, pool: &pool };
         call(&mut resource.machine, &mut cx);
-        // Before anything that follows from it is done.
+        // Update the read fast path before any output is executed.
         for volume in resource.volumes.values() {
             volume.shortcut.allow(resource.machine.plainly_readable_bytes(volume.number));
         }
         self.called.push(key);
     }
 
-    /// Does what a machine wants, until it wants nothing.
+    /// Executes a state machine's outputs until none is left.
     pub fn settle(&mut self, key: u32) {
         while let Some(output) = self.resources.get_mut(key as usize).and_then(|r| r.machine.poll_output()) {
             self.carry_out(key, output);
@@ -322,7 +322,7 @@ impl Engine {
         self.ask_disk((key, volume), Purpose::Superblock { number, revision }, Route::Metadata, request);
     }
 
-    /// Puts all answered writes of a device on its own disk, for a snapshot below the page cache.
+    /// Flushes a device's completed writes to its local disk, for a snapshot below the page cache.
     pub fn flush_disk(&mut self, minor: u32) -> Result<Outcome, Refused> {
         let (key, number) = self.find_minor(minor)?;
         if self.volume(key, number).is_none_or(|volume| volume.disk.is_none()) {
@@ -354,7 +354,7 @@ impl Engine {
         }
     }
 
-    /// The first error of a disk is told with its place: what follows from it says no more than that there was one.
+    /// Logs a disk's first error with its sector, because later messages say only that an error occurred.
     fn disk_erred(&mut self, key: u32, volume: u16, request: &Request, error: &IoError) {
         let Some(volume) = self.volume(key, volume) else { return };
         let minor = volume.minor;
@@ -366,7 +366,7 @@ impl Engine {
         }
     }
 
-    /// Hands on what disks have done. Whether there was anything.
+    /// Passes completed disk requests to the state machines. Returns whether there were any.
     pub fn take_answers(&mut self) -> bool {
         let done = self.answers.take();
         let any = !done.is_empty();
@@ -381,7 +381,7 @@ impl Engine {
                 Purpose::Data(token) => {
                     let place = Request::new(request.op, request.offset, request.len);
                     self.machine(resource, |m, cx| m.disk_done(cx, volume, token, request));
-                    // Only now: after an error the disk is not to be read.
+                    // Only after the state machine has seen the result, because an error must disable fast-path reads first.
                     self.volume(resource, volume).inspect(|volume| volume.shortcut.ends(&place));
                 }
                 Purpose::Superblock { number, revision } => {
@@ -409,7 +409,7 @@ impl Engine {
         any
     }
 
-    /// Gives a volume its disk.
+    /// Attaches a disk to a volume.
     pub fn attach(&mut self, key: u32, volume: u16, path: String, backing: &Backing) -> Result<(), Refused> {
         let context = self.ring.channel_context();
         let open = |device: &Arc<dyn BlockDevice>| {
@@ -469,7 +469,7 @@ impl Engine {
     }
 }
 
-/// Bytes of a packet's data.
+/// The size of a packet's payload.
 pub(crate) fn bytes(payload: &Bufs) -> u64 {
     payload.iter().map(|buf| buf.len() as u64).sum()
 }

@@ -35,7 +35,7 @@ impl Stored for Record {
 /// The records of a node, by minor.
 #[derive(Default)]
 pub(crate) struct Revisions {
-    /// Their directory, and the wake-up call of the thread that writes them.
+    /// Their directory, and the channel that wakes the writer thread.
     store: OnceLock<(PathBuf, SyncSender<()>)>,
     unrecorded: Mutex<BTreeMap<u32, u64>>,
     /// Held while records are written, so that an older one cannot replace a newer one.
@@ -61,7 +61,7 @@ impl Revisions {
         std::thread::Builder::new().name("replica-revision".into()).spawn(body).map(drop)
     }
 
-    /// A superblock with this revision is on stable storage. Does not block.
+    /// Notes that a superblock with this revision is on stable storage. Does not block.
     pub fn note(&self, minor: u32, revision: u64) {
         let Some((_, wake)) = self.store.get() else { return };
         lock(&self.unrecorded).insert(minor, revision);
@@ -81,7 +81,7 @@ impl Revisions {
         }
     }
 
-    /// Refuses a disk that was rolled back. Metadata that have no record get a new series of revisions.
+    /// Refuses a disk that was rolled back. Metadata that has no record gets a new series of revisions.
     pub fn check(&self, minor: u32, disk: &str, superblock: &mut Superblock) -> Result<(), Refused> {
         let Some((directory, _)) = self.store.get() else { return Ok(()) };
         let path = file(directory, minor);

@@ -1,7 +1,8 @@
-//! Connections with a node of this node's cluster: encrypted before their first packet ([`ha_stream`]).
+//! Connections to a node of the same cluster, which are encrypted before their first packet ([`ha_stream`]).
 //!
-//! Before each try the cluster is asked who the peer is. What it says holds for all connections of that try, whatever comes from the
-//! network: with terms, nothing is read or sent in the clear. Nobody who has no key can end such a try.
+//! Before each attempt, the cluster is asked who the peer is. Its answer applies to all connections of that attempt, whatever
+//! arrives from the network. If it requires encryption, nothing is read or sent in the clear, and a host without the key cannot
+//! abort the attempt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,35 +17,35 @@ use crate::connection::Stage;
 use crate::engine::Engine;
 use crate::sockets::{CALLERS_MAX, Socket, Use};
 
-/// Until the first encrypted try with a peer that could not encrypt before.
+/// Delay before the first encrypted attempt with a peer that could not encrypt before.
 const SOON: Duration = Duration::from_millis(100);
-/// Reasons that are told of in the log until the next connection, each once.
+/// Maximum number of distinct failure reasons that are logged until the next connection.
 const SAID_MAX: usize = 8;
-/// What a node hears that does not encrypt.
+/// The message on a node that does not encrypt while its peer does.
 const WANTS_NO_PLAIN: &str = "the peer encrypts its connections, as it takes both nodes for one cluster's: \
                               this node needs the cluster's key (/etc/cluster/key) and a cluster.conf that names the peer";
 
-/// A connection whose ends get to know each other.
+/// A connection in its authentication handshake.
 pub(crate) struct Introduction {
     meeting: Meeting,
-    /// This node made the connection.
+    /// This node initiated the connection.
     calls: bool,
     until: Mono,
 }
 
 impl Introduction {
-    /// Bytes that are wanted next.
+    /// The number of bytes expected next.
     pub fn room(&self) -> usize {
         self.meeting.room()
     }
 
-    /// Whether this node made the connection.
+    /// Whether this node initiated the connection.
     pub fn calls(&self) -> bool {
         self.calls
     }
 }
 
-/// What makes records of bytes, and bytes of records.
+/// The encryption state of an authenticated connection.
 pub(crate) struct Seal {
     pub sealer: Sealer,
     pub opener: Opener,
@@ -53,7 +54,7 @@ pub(crate) struct Seal {
 }
 
 impl Engine {
-    /// Asks the cluster who the peer is. That may read files, and ask a name service.
+    /// Asks the cluster who the peer is. This runs on another thread, because it may read files and resolve names.
     pub fn ask_for_manner(&mut self, key: u32) {
         let now = self.now;
         self.serial = self.serial.wrapping_add(1);
@@ -64,7 +65,7 @@ impl Engine {
         connection.asked = number;
         let body = move || {
             let found = cluster.manner(&name, &ends.0, &ends.1);
-            // An engine that is gone has nobody waiting.
+            // If the engine is gone, nothing is waiting for the result.
             let _ = me.tell(move |engine: &mut Engine| {
                 engine.look_at_the_clock();
                 engine.know_manner(key, number, found);
@@ -87,7 +88,7 @@ impl Engine {
                 self.complain(key, why);
             }
             (Stage::Asking, Ok(manner)) if manner.is_of_cluster() != resource.guard.has_peer => {
-                // Another cluster.conf: it is also otherwise who says whether both may connect.
+                // cluster.conf has changed, which also changes whether the cluster decides if the nodes may connect.
                 connection.stage = Stage::Waiting(now);
                 resource.guard.has_peer = manner.is_of_cluster();
                 resource.configure();
@@ -95,7 +96,7 @@ impl Engine {
                 self.due = now;
             }
             (Stage::Asking, Ok(manner)) => {
-                // What the peer said in the try before counts for one try: somebody else may have said it.
+                // The peer's claim in the previous attempt is valid for one attempt only, because it may have been forged.
                 let encrypts = std::mem::take(&mut connection.peer_encrypts);
                 connection.is_allowed_plain = matches!(manner, Manner::PlainUntil(_)) && !encrypts;
                 connection.terms = match manner {
@@ -109,7 +110,8 @@ impl Engine {
         }
     }
 
-    /// A try may last for days, and files change: after each call that came to nothing the cluster was asked again.
+    /// Handles the cluster's answer after a failed connect. The cluster is asked again each time, because an attempt may last for
+    /// days and its files may change.
     fn know_again(&mut self, key: u32, found: Result<Manner, String>) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
@@ -127,14 +129,14 @@ impl Engine {
         self.no_line(key, why, Next::TryAgain(pause));
     }
 
-    /// By what terms the peer is met now; none: as DRBD does.
+    /// The current encryption parameters for the peer; `None` for plain DRBD.
     fn terms(&self, key: u32) -> Option<Terms> {
         let mut terms = self.resources.get(key as usize)?.connection.as_ref()?.terms.clone()?;
         terms.ended = self.cluster.ended(terms.peer.0);
         Some(terms)
     }
 
-    /// The peer made a connection.
+    /// Handles an incoming connection from the peer.
     pub fn welcome(&mut self, key: u32, conn: Conn) {
         let Some(terms) = self.terms(key) else {
             self.greeting(key, |handshake, now, _| handshake.handle_accepted(now, conn));
@@ -142,7 +144,7 @@ impl Engine {
         };
         let calls = self.introductions(key).filter(|(_, introduction)| introduction.calls).count();
         let callers = self.introductions(key).count() - calls;
-        // Where both call at the same moment, the lower node's connection counts.
+        // If both nodes connect at the same time, the connection from the lower node ID wins.
         if callers >= CALLERS_MAX || calls > 0 && terms.own.life.node < terms.peer.0 {
             return self.close(conn);
         }
@@ -150,7 +152,7 @@ impl Engine {
         self.arm(conn);
     }
 
-    /// This node made one.
+    /// Handles an established outgoing connection.
     pub fn reached(&mut self, key: u32, conn: Conn) {
         match self.terms(key) {
             None => {
@@ -167,7 +169,7 @@ impl Engine {
         self.arm(conn);
     }
 
-    /// This node made a connection in vain, or could not.
+    /// Handles an outgoing connection that failed or was of no use.
     pub fn not_called(&mut self, key: u32, conn: Conn) {
         self.close(conn);
         self.call_failed(key);
@@ -205,7 +207,7 @@ impl Engine {
         })
     }
 
-    /// Ends those that take too long, and says when to look again.
+    /// Closes authentication handshakes that have timed out, and returns the next deadline.
     pub fn tend_introductions(&mut self, key: u32) -> Mono {
         let now = self.now;
         let late = self.introductions(key).filter(|(_, i)| i.until <= now).map(|(conn, _)| conn);
@@ -215,13 +217,13 @@ impl Engine {
         self.introductions(key).map(|(_, i)| i.until).min().unwrap_or(Mono::NEVER)
     }
 
-    /// A try is over.
+    /// Closes all authentication handshakes at the end of an attempt.
     pub fn end_introductions(&mut self, key: u32) {
         let all: Vec<Conn> = self.introductions(key).map(|(conn, _)| conn).collect();
         all.into_iter().for_each(|conn| self.close(conn));
     }
 
-    /// Bytes of a connection whose ends get to know each other.
+    /// Processes bytes received during an authentication handshake.
     pub fn meet(&mut self, key: u32, conn: Conn, bytes: &[u8]) {
         let Some(terms) = self.terms(key) else { return self.close(conn) };
         let Some(Socket { usage: Use::Meeting(introduction), .. }) = self.socket(conn) else { return };
@@ -233,7 +235,7 @@ impl Engine {
             Step::Failed(fault, last) => {
                 self.complain(key, fault.to_string());
                 if let Some(socket) = self.socket(conn) {
-                    // Nobody waits for it any more.
+                    // The socket no longer counts as a pending authentication.
                     socket.usage = Use::Greeting;
                 }
                 self.put(conn, &last);
@@ -269,7 +271,8 @@ impl Engine {
         self.unseal(key, conn);
     }
 
-    /// The peer ended a connection, or says nothing, where it should have introduced itself. Once, it may have had a reason that passes.
+    /// Handles a peer that closed the connection or stayed silent instead of authenticating. The first failure is not reported,
+    /// because it may be transient.
     pub fn not_introduced(&mut self, key: u32, conn: Conn, calls: bool) {
         if !calls {
             return self.close(conn);
@@ -279,7 +282,7 @@ impl Engine {
         if let (Some(connection), Some(terms)) = (connection, terms) {
             connection.unanswered += 1;
             let words = Fault::Unanswered(terms.peer.1.clone()).to_string();
-            // Whatever else was found says more.
+            // Any other recorded reason is more informative.
             if connection.unanswered > 1 && connection.said.iter().all(|said| *said == words) {
                 self.complain(key, words);
             }
@@ -287,7 +290,7 @@ impl Engine {
         self.not_called(key, conn);
     }
 
-    /// Hands on what came on an encrypted connection, as far as somebody wants it now.
+    /// Decrypts received data and passes on as much as its consumer wants now.
     pub fn unseal(&mut self, key: u32, conn: Conn) {
         loop {
             let wanted = self.greeting_room(key, conn);
@@ -296,7 +299,7 @@ impl Engine {
             let mut words = vec![0; wanted];
             let read = if let Use::Talking(reader) = usage {
                 let mut room = reader.room(&pool);
-                // Data go straight to where they stay.
+                // Payloads go directly into their final buffer.
                 let read = match &mut room.direct {
                     Some(direct) => seal.opener.read(direct),
                     None => seal.opener.read(&mut room.staging),
@@ -324,7 +327,7 @@ impl Engine {
         }
     }
 
-    /// What came on encrypted connections and nobody wanted until now.
+    /// Delivers buffered data of encrypted connections that the handshake did not want until now.
     pub fn unseal_greetings(&mut self, key: u32) {
         let greets = |s: &Socket| s.resource == key && s.seal.is_some() && matches!(s.usage, Use::Greeting);
         let all = self.sockets.iter().filter(|(_, s)| greets(s)).map(|(place, s)| s.conn(place));
@@ -336,8 +339,8 @@ impl Engine {
         }
     }
 
-    /// Whether a connection without encryption begins as one that has it. Then this try is over, and both nodes know why. Where a plain one
-    /// is allowed until the peer can encrypt, the next try is encrypted.
+    /// Whether a plain connection starts like an encrypted one. If so, the attempt ends and both nodes know why. If plain
+    /// connections were allowed only until the peer can encrypt, the next attempt is encrypted.
     pub fn wants_no_plain(&mut self, key: u32, first: &[u8]) -> bool {
         if !is_sealed(first) || self.terms(key).is_some() || !self.is_greeting(key) {
             return false;
@@ -355,7 +358,7 @@ impl Engine {
         true
     }
 
-    /// Why there is no connection. The log has each reason once, until there is one again.
+    /// Records why there is no connection. Each reason is logged once until the next connection.
     pub fn complain(&mut self, key: u32, why: String) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };

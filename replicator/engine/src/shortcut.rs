@@ -1,12 +1,12 @@
-//! Reads that go from their users' threads straight to the disk, past the replicator's machine and its thread.
+//! The read fast path. Reads go directly from the caller's thread to the disk, bypassing the state machine and its thread.
 //!
 //! ```text
 //!   read ─▶ may the disk be read, and nothing is written there? ─▶ disk ─▶ still so, and nothing began meanwhile? ─▶ answered
 //!                              └─ no ─▶ the replicator ◀───────────────────────────┴─ no, or an error
 //! ```
 //!
-//! The machine would give such a read to the disk at once, too. Whatever else there is to a read stays its business: waiting for a write
-//! that is not answered yet, a disk that errs, the peer's data, sparing users in a resync.
+//! The state machine would also submit such a read immediately. It still handles every other case: waiting for an incomplete
+//! write, disk errors, reading from the peer, and giving applications priority during a resync.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -23,22 +23,22 @@ use slab::Slab;
 
 use crate::cluster::Cluster;
 
-/// Writes are counted by pieces of the device, many of which share a slot.
+/// Writes are counted per piece of the device. Many pieces share a slot.
 const PIECE_BYTES: u64 = 64 << 10;
 const SLOTS: u64 = 1024;
-/// A slot has the writes that ever began in its upper half, and those under way in its lower one.
+/// A slot's upper half counts all writes ever started, and its lower half counts those in flight.
 const BEGUN: u64 = 1 << 32;
 
-/// What the replicator's thread tells those of users.
+/// The state that the replicator's thread shares with the reader threads.
 struct Shared {
-    /// How much of the disk may be read, and how often that changed.
+    /// How much of the disk may be read. `changes` counts its changes.
     readable_bytes: AtomicU64,
     changes: AtomicU64,
     slots: Box<[AtomicU64]>,
-    /// Answers wait while the node may not act.
+    /// Replies must wait while the node has no valid lease.
     is_guarded: AtomicBool,
     cluster: Arc<dyn Cluster>,
-    /// Counts the disks that came and went.
+    /// Incremented on each attach and detach.
     disk_number: AtomicU64,
     disk: Mutex<Readers>,
     read_bytes: AtomicU64,
@@ -65,7 +65,7 @@ impl Shared {
         (first..end.min(first + SLOTS)).map(|piece| &self.slots[(piece % SLOTS) as usize])
     }
 
-    /// A number that is another one once anything happened to the bytes of a read; none where the disk does not have them for certain.
+    /// A version number that changes whenever the range of `read` is affected. `None` if the disk may not have the current data.
     fn version(&self, read: &Request) -> Option<u64> {
         let changes = self.changes.load(SeqCst);
         if read.len == 0 || read.end()? > self.readable_bytes.load(SeqCst) {
@@ -76,7 +76,7 @@ impl Shared {
     }
 }
 
-/// See the module.
+/// A device that serves reads on the fast path, and passes all other requests to the replicator.
 pub(crate) struct Shortcut {
     served: Arc<ServedDevice>,
     shared: Arc<Shared>,
@@ -89,7 +89,7 @@ impl std::fmt::Debug for Shortcut {
 }
 
 impl Shortcut {
-    /// One before that device. Nothing takes it yet.
+    /// Creates a fast path in front of `served`. It is disabled at first.
     pub fn new(served: Arc<ServedDevice>, cluster: Arc<dyn Cluster>) -> Arc<Shortcut> {
         let shared = Arc::new(Shared {
             readable_bytes: AtomicU64::new(0),
@@ -106,7 +106,7 @@ impl Shortcut {
         Arc::new(Shortcut { served, shared })
     }
 
-    /// Another disk, or none. All threads let go of the one before, also where it hangs.
+    /// Replaces or removes the disk. All threads release the previous one, even if it hangs.
     pub fn set_disk(&self, disk: Option<Arc<dyn BlockDevice>>) {
         self.allow(0);
         let mut readers = self.shared.readers();
@@ -115,7 +115,7 @@ impl Shortcut {
         readers.threads.iter().for_each(|(_, thread)| thread.call());
     }
 
-    /// So many bytes of the disk may be read from now on.
+    /// Allows fast-path reads of the first `bytes` bytes of the disk.
     pub fn allow(&self, bytes: u64) {
         if self.shared.readable_bytes.load(Relaxed) != bytes {
             self.shared.readable_bytes.store(bytes, SeqCst);
@@ -127,7 +127,7 @@ impl Shortcut {
         self.shared.is_guarded.store(guarded, SeqCst);
     }
 
-    /// A request begins: a user's until it is answered, or one to the disk.
+    /// Marks the start of a request: an application's, which lasts until it is completed, or one to the disk.
     pub fn begins(&self, request: &Request) {
         if changes_data(request) {
             self.shared.slots(request).for_each(|slot| _ = slot.fetch_add(BEGUN + 1, SeqCst));
@@ -140,7 +140,7 @@ impl Shortcut {
         }
     }
 
-    /// Reads that the disk has this way.
+    /// The number of fast-path reads in flight.
     pub fn under_way(&self) -> u64 {
         self.shared.under_way.iter().map(|group| group.load(Relaxed)).sum()
     }
@@ -155,7 +155,7 @@ impl Shortcut {
         has_old
     }
 
-    /// What was read this way.
+    /// The number of bytes read on the fast path.
     pub fn read_bytes(&self) -> u64 {
         self.shared.read_bytes.load(Relaxed)
     }
@@ -200,7 +200,7 @@ impl BlockDevice for Shortcut {
     }
 }
 
-/// One thread's end. Reads that the disk has keep it.
+/// One thread's end of the fast path. Reads in flight keep it alive.
 struct Reader {
     key: usize,
     shared: Arc<Shared>,
@@ -208,9 +208,9 @@ struct Reader {
     replicator: Rc<dyn Channel>,
     disk: RefCell<Option<Rc<Tether>>>,
     disk_number: Cell<u64>,
-    /// The thread does not always answer calls: it would keep a disk that is gone.
+    /// The thread does not always respond to notifications, so it must not open the disk, which it could keep after a detach.
     is_deaf: Cell<bool>,
-    /// With the version that they found, and their group.
+    /// Reads in flight, each with the version that it saw and its group.
     reads: RefCell<Slab<(Request, u64, usize)>>,
 }
 
@@ -221,7 +221,7 @@ impl Reader {
         }
     }
 
-    /// The disk of now. One that this thread cannot open is the replicator's to read.
+    /// The current disk. If this thread cannot open it, reads take the slow path.
     fn disk(&self) -> Option<Rc<Tether>> {
         if self.disk_number.get() != self.shared.disk_number.load(SeqCst) && !self.is_deaf.get() {
             self.let_go();
@@ -245,7 +245,7 @@ impl Channel for ShortChannel {
         let Some((version, disk)) = version.and_then(|version| Some((version, reader.disk()?))) else {
             return reader.replicator.submit(request);
         };
-        // A request of its own: a third frame on the user's would need memory.
+        // Use a separate request, because a third frame on the caller's would need an allocation.
         let mut read = Request::new(Op::Read, request.offset, request.len);
         read.bufs = std::mem::take(&mut request.bufs);
         let group = reader.shared.current_group.load(Relaxed);
@@ -289,7 +289,7 @@ impl Called for Reader {
 impl Drop for Reader {
     fn drop(&mut self) {
         self.shared.readers().threads.try_remove(self.key);
-        // Only where the thread stops.
+        // Reads are left only if the thread is stopping.
         self.reads.get_mut().drain().for_each(|(request, ..)| request.abandon());
     }
 }

@@ -1,8 +1,8 @@
-//! Requests for sectors of 512 bytes on a disk with larger ones.
+//! Emulates 512-byte sectors on a disk with larger ones.
 //!
-//! Aligned requests pass through. An unaligned read is widened. An unaligned write reads, modifies and writes whole sectors, one request
-//! at a time, because two of them may share a sector. An aligned write that shares a sector with one also overlaps it, and the state
-//! machine never has overlapping writes in flight.
+//! Aligned requests pass through. An unaligned read is widened. An unaligned write reads, modifies and writes whole sectors, one
+//! request at a time, because two such writes may share a sector. An aligned write that shares a sector with an unaligned one
+//! also overlaps it, and the state machine never has overlapping writes in flight.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

@@ -1,4 +1,4 @@
-//! Sockets on the ring: who has each, and what it is for.
+//! Socket I/O on the ring, and each socket's owner and purpose.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,25 +16,25 @@ use crate::engine::Engine;
 use crate::sealed::{Introduction, Seal};
 use crate::stream::{Reader, Writer};
 
-/// The peer has two connections; those of a try that it gave up may still be there.
+/// The peer opens two connections, and those of an attempt that it abandoned may still exist.
 pub(crate) const CALLERS_MAX: usize = 4;
-/// Bits of a token that are the socket's place; the serial is above them.
+/// The low bits of a token, which hold the socket's index. The serial number is above them.
 const PLACE_BITS: u32 = 24;
 
-/// What a socket is for.
+/// A socket's current purpose.
 pub(crate) enum Use {
-    /// It takes the peers' connections.
+    /// Accepts the peer's connections.
     Listening,
     Dialing,
-    /// Both sides prove that they are nodes of one cluster.
+    /// Both sides are proving that they are nodes of the same cluster.
     Meeting(Box<Introduction>),
-    /// Both sides find out what they mean.
+    /// The DRBD handshake is in progress.
     Greeting,
-    /// It carries packets.
+    /// Carries packets.
     Talking(Box<Reader>),
 }
 
-/// See the module.
+/// A socket and its I/O state.
 pub(crate) struct Socket {
     serial: u32,
     /// The resource that it belongs to.
@@ -42,17 +42,17 @@ pub(crate) struct Socket {
     pub usage: Use,
     handle: Rc<Handle>,
     pub writer: Writer,
-    /// What it carries is encrypted.
+    /// The encryption state, if the connection is encrypted.
     pub seal: Option<Box<Seal>>,
     is_reading: bool,
     is_sending: bool,
-    /// It is to be closed once everything was sent.
+    /// Close the socket once everything has been sent.
     is_ending: bool,
     is_closed: bool,
 }
 
 impl Socket {
-    /// Its name, by its place.
+    /// The connection ID of this socket at the index `place`.
     pub fn conn(&self, place: usize) -> Conn {
         Conn(u64::from(self.serial) << PLACE_BITS | place as u64)
     }
@@ -68,7 +68,7 @@ impl Engine {
     }
 
     pub fn dial(&mut self, resource: u32, local: SocketAddr, peer: SocketAddr) -> io::Result<Conn> {
-        // From the configured address, on any port: the peer knows this node by it.
+        // Bind to the configured address, on any port, because the peer identifies this node by it.
         let fd = net::caller(peer, Some(SocketAddr::new(local.ip(), 0)), None)?;
         let conn = self.add_socket(resource, fd, Use::Dialing);
         let (token, handle) = (self.token(conn), self.handle(conn));
@@ -112,7 +112,7 @@ impl Engine {
         self.place(conn).and_then(|place| self.sockets.get(place)).map(|s| Rc::clone(&s.handle))
     }
 
-    /// From now on a socket carries packets.
+    /// Switches a socket to carrying packets.
     pub fn talk(&mut self, conn: Conn, side: Side, dialect: Dialect) {
         if let Some(socket) = self.socket(conn) {
             socket.usage = Use::Talking(Box::new(Reader::new(side, dialect)));
@@ -156,7 +156,8 @@ impl Engine {
         self.welcome(resource, conn);
     }
 
-    /// The peer calls while nobody tries here: that is the moment to. Whether it is so.
+    /// If the peer connects while no handshake is in progress, queues its connection and starts an attempt now. Returns whether
+    /// it did so.
     fn begin_with_caller(&mut self, resource: u32, conn: Conn) -> bool {
         let now = self.now;
         let connection = self.resources.get_mut(resource as usize).and_then(|r| r.connection.as_mut());
@@ -184,7 +185,7 @@ impl Engine {
         }
     }
 
-    /// Receives on a resource's sockets that had nothing to say until now.
+    /// Starts receiving on those of a resource's handshake sockets that were idle.
     pub fn arm_greeting(&mut self, resource: u32) {
         let greets = |s: &Socket| s.resource == resource && matches!(s.usage, Use::Greeting) && !s.is_reading;
         let idle = self.sockets.iter().filter(|(_, s)| greets(s));
@@ -192,7 +193,7 @@ impl Engine {
         idle.into_iter().for_each(|conn| self.arm(conn));
     }
 
-    /// Receives on a socket, if somebody wants what comes.
+    /// Starts a receive on a socket, if its data is wanted.
     pub fn arm(&mut self, conn: Conn) {
         let Some(place) = self.place(conn) else { return };
         let token = self.token(conn);
@@ -202,14 +203,14 @@ impl Engine {
         if matches!(&socket.usage, Use::Talking(reader) if reader.socket() == Side::Data)
             && self.resources.get(resource as usize).is_some_and(is_busy)
         {
-            // What the peer says next waits in its own memory.
+            // Backpressure: further data waits in the peer's memory.
             return self.held.push(conn);
         }
         let greets = matches!(socket.usage, Use::Greeting);
         let room = if greets { self.greeting_room(resource, conn) } else { 0 };
         let Some(socket) = self.sockets.get_mut(place) else { return };
         if let Some(seal) = &mut socket.seal {
-            // What is there has to be read first, and then somebody comes here again.
+            // Buffered data must be consumed first. This function is called again afterwards.
             let Some(batch) = seal.opener.room() else { return };
             self.ring.receive(&handle, token, batch);
             socket.is_reading = true;
@@ -228,20 +229,20 @@ impl Engine {
                 let staging = self.ring.pool().get(introduction.room());
                 self.ring.receive(&handle, token, RxBatch { direct: None, staging });
             }
-            // Only its end is of interest.
+            // Only watch for the connection to close.
             Use::Greeting => self.ring.ready(&handle, token),
             Use::Listening | Use::Dialing => return,
         }
         socket.is_reading = true;
     }
 
-    /// There is something to read, or the end, on a socket that nobody reads from now.
+    /// Handles data or end of file on a socket that is not being read.
     fn ready(&mut self, conn: Conn) {
         let Some(socket) = self.socket(conn) else { return };
         socket.is_reading = false;
         let resource = socket.resource;
         if matches!(socket.usage, Use::Talking(_) | Use::Meeting(_)) {
-            // It was looked at before it came to that.
+            // The poll was submitted before the socket reached this stage.
             return self.arm(conn);
         }
         let peek = RecvFlags::PEEK | RecvFlags::DONTWAIT;
@@ -253,7 +254,7 @@ impl Engine {
         if looked.is_ok_and(|(_, count)| self.wants_no_plain(resource, &first[..count])) {
             return;
         }
-        // Bytes that nobody wants yet wait for whoever comes next; then it is looked at again.
+        // Data that is not wanted yet stays queued. The socket is checked again when it gets a consumer.
         if self.greeting_room(resource, conn) > 0 {
             self.arm(conn);
         }
@@ -295,7 +296,7 @@ impl Engine {
         self.arm(conn);
     }
 
-    /// A connection has come to its end.
+    /// Handles a connection that has ended.
     pub fn gone(&mut self, resource: u32, conn: Conn) {
         let Some(socket) = self.socket(conn) else { return };
         if let Use::Meeting(introduction) = &socket.usage {
@@ -310,7 +311,7 @@ impl Engine {
         self.greeting(resource, |handshake, now, entropy| handshake.handle_closed(now, entropy, conn));
     }
 
-    /// Sends what waits.
+    /// Sends queued data.
     pub fn transmit(&mut self, conn: Conn) {
         let token = self.token(conn);
         let Some(place) = self.place(conn) else { return };
@@ -349,7 +350,7 @@ impl Engine {
         self.transmit(conn);
     }
 
-    /// Closes a connection once everything was sent.
+    /// Closes a connection once everything has been sent.
     pub fn finish(&mut self, conn: Conn) {
         if let Some(socket) = self.socket(conn) {
             socket.is_ending = true;
@@ -357,7 +358,7 @@ impl Engine {
         self.transmit(conn);
     }
 
-    /// Closes a connection now. Whatever the kernel still has of it ends by itself.
+    /// Closes a connection immediately. Its operations in the kernel end on their own.
     pub fn close(&mut self, conn: Conn) {
         let Some(place) = self.place(conn) else { return };
         if let Some(mut socket) = self.sockets.try_remove(place) {
@@ -365,7 +366,7 @@ impl Engine {
             match socket.usage {
                 Use::Dialing => self.ring.cancel(&socket.handle),
                 Use::Listening => {
-                    // At once: somebody may listen there again before the kernel has given the socket back.
+                    // Stop listening now, because the address may be reused before the kernel has released the socket.
                     net::shutdown(&*socket.handle);
                     self.ring.cancel(&socket.handle);
                 }

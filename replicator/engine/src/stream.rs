@@ -1,4 +1,5 @@
-//! Packets on a stream: what was received, in pieces of any size, and what is to be sent, in as few calls as possible.
+//! Packet framing. Reassembles packets from received pieces of any size, and batches outgoing packets into as few calls as
+//! possible.
 
 use std::collections::VecDeque;
 
@@ -6,32 +7,32 @@ use block::{Buf, Bufs, Pool, RxBatch, TxBatch};
 use replicator_wire::packet::Head;
 use replicator_wire::{DataPacket, Dialect, Frame, MetaPacket, Socket, WireError};
 
-/// Room for headers and small payloads.
+/// The buffer size for headers and small payloads.
 const STAGING_BYTES: usize = 64 << 10;
-/// Pieces and bytes of one send.
+/// Maximum number of pieces and bytes in one send.
 const SEND_MAX: (usize, usize) = (512, 1 << 20);
 
 /// Why a stream cannot be read any further.
 #[derive(Debug, thiserror::Error)]
 pub enum StreamError {
-    /// Bytes that make no sense.
+    /// The stream is malformed.
     #[error(transparent)]
     Wire(#[from] WireError),
-    /// Data that were changed on their way.
+    /// Data was corrupted in transit.
     #[error("Digest integrity check FAILED: {0} bytes at sector {1}")]
     Integrity(u32, u64),
 }
 
-/// A packet with what follows it.
+/// A packet with its payload.
 #[derive(Debug)]
 pub enum Packet {
-    /// Of the data socket.
+    /// From the data socket.
     Data(DataPacket, Bufs),
-    /// Of the meta socket.
+    /// From the meta socket.
     Meta(MetaPacket),
 }
 
-/// A packet whose payload is still coming.
+/// A packet whose payload is incomplete.
 #[derive(Debug)]
 struct Open {
     frame: Frame,
@@ -41,21 +42,21 @@ struct Open {
     got: usize,
 }
 
-/// What a head is the begin of.
+/// The result of parsing a packet's header.
 enum Begun {
-    /// It is not here whole.
+    /// The header is incomplete.
     No,
-    /// An answer, which has nothing more.
+    /// A meta packet, which has no payload.
     Whole(u16, MetaPacket),
     Data(Open),
 }
 
-/// Makes packets of bytes.
+/// Reassembles packets from a byte stream.
 #[derive(Debug)]
 pub struct Reader {
     socket: Socket,
     dialect: Dialect,
-    /// Bytes `start..end` are there and not read yet.
+    /// Bytes `start..end` have been received but not consumed.
     staging: Option<Buf>,
     start: usize,
     end: usize,
@@ -63,17 +64,17 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// One for a socket of a connection.
+    /// Creates a reader for one socket of a connection.
     pub fn new(socket: Socket, dialect: Dialect) -> Reader {
         Reader { socket, dialect, staging: None, start: 0, end: 0, open: None }
     }
 
-    /// Which of both it is.
+    /// Which of the two sockets this is.
     pub fn socket(&self) -> Socket {
         self.socket
     }
 
-    /// Room for the next bytes.
+    /// Returns the buffers for the next receive.
     pub fn room(&mut self, pool: &Pool) -> RxBatch {
         let mut staging = self.staging.take().unwrap_or_else(|| pool.get(STAGING_BYTES));
         if self.start > 0 {
@@ -89,7 +90,7 @@ impl Reader {
         RxBatch { direct, staging }
     }
 
-    /// The room comes back with `bytes` in it.
+    /// Takes the buffers back, after `bytes` were received into them.
     pub fn filled(&mut self, batch: RxBatch, bytes: usize) {
         let RxBatch { direct, mut staging } = batch;
         let mut rest = bytes;
@@ -108,7 +109,7 @@ impl Reader {
         self.end += rest;
     }
 
-    /// The next whole packet, with the volume that it is about.
+    /// The next complete packet, with its volume number.
     pub fn next(&mut self, pool: &Pool) -> Result<Option<(u16, Packet)>, StreamError> {
         if self.open.is_none() {
             match self.begin(pool)? {
@@ -166,19 +167,19 @@ impl Reader {
         }
     }
 
-    /// Whether large payloads come straight into their buffers.
+    /// Whether a large payload is being received directly into its buffer.
     #[cfg(test)]
     fn is_direct(&self) -> bool {
         self.open.as_ref().is_some_and(|open| open.payload.len() - open.got >= 16 << 10)
     }
 }
 
-/// What is to be sent, in order.
+/// The queue of outgoing data.
 #[derive(Default)]
 pub struct Writer {
-    /// The last one still takes packets.
+    /// The last batch still accepts packets.
     waiting: VecDeque<TxBatch>,
-    /// For the next one.
+    /// An empty batch for reuse.
     spare: Vec<TxBatch>,
     head: Head,
 }
@@ -193,12 +194,12 @@ impl Writer {
         &mut self.waiting[last]
     }
 
-    /// Adds bytes as they are.
+    /// Queues raw bytes.
     pub fn put_bytes(&mut self, bytes: &[u8]) {
         self.open().put(bytes);
     }
 
-    /// Adds a packet of the data socket.
+    /// Queues a packet for the data socket.
     pub fn put(
         &mut self,
         dialect: &Dialect,
@@ -206,7 +207,7 @@ impl Writer {
         packet: &DataPacket,
         payload: Bufs,
     ) -> Result<(), WireError> {
-        // Their payload is a digest, and stands where others have that of their data.
+        // The payload of these packets is a digest, which takes the place of the integrity digest.
         let (own, payload) = match packet {
             DataPacket::OvReply(_) | DataPacket::CsumRsRequest(_) => (payload, Bufs::new()),
             _ => (Bufs::new(), payload),
@@ -231,7 +232,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Adds a packet of the meta socket.
+    /// Queues a packet for the meta socket.
     pub fn put_answer(
         &mut self,
         dialect: &Dialect,
@@ -245,18 +246,18 @@ impl Writer {
         Ok(())
     }
 
-    /// Bytes that wait.
+    /// The number of queued bytes.
     #[cfg(test)]
     fn waiting_bytes(&self) -> usize {
         self.waiting.iter().map(|batch| batch.total).sum()
     }
 
-    /// The next send; `None` where nothing waits.
+    /// The next batch to send; `None` if the queue is empty.
     pub fn next_batch(&mut self) -> Option<TxBatch> {
         self.waiting.pop_front()
     }
 
-    /// A batch that was sent.
+    /// Recycles a batch that has been sent.
     pub fn sent(&mut self, mut batch: TxBatch) {
         if self.spare.is_empty() {
             batch.reset();
@@ -265,7 +266,7 @@ impl Writer {
     }
 }
 
-/// Whether a digest of the data may stand before them.
+/// Whether an integrity digest may precede the packet's payload.
 fn carries_data(packet: &DataPacket) -> bool {
     matches!(packet, DataPacket::Data(_) | DataPacket::DataReply(_) | DataPacket::RsDataReply(_))
 }
@@ -318,7 +319,7 @@ mod tests {
         for piece in [1_usize, 7, 4096, 65_536, 3 << 20] {
             let mut reader = Reader::new(Socket::Data, dialect());
             let (mut at, mut found, mut direct) = (0, Vec::new(), false);
-            // One byte at a time takes too long for all of it.
+            // Feeding the whole stream one byte at a time would take too long.
             let end = if piece < 100 { 6000 } else { stream.len() };
             while at < end {
                 let mut room = reader.room(&pool);

@@ -1,4 +1,4 @@
-//! What people ask about data that went apart: what was written here, and what is kept.
+//! Queries about diverged data: what this node wrote, and which snapshots exist.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,17 +13,17 @@ use crate::given_up::Shelf;
 use crate::replicator::{QUICK, Replicator};
 use crate::resource::Resource;
 
-/// Ranges that an answer has for a volume. Who wants more wants a tool that reads both disks.
+/// Maximum number of ranges per volume in a reply. Beyond that, a tool that compares both disks is more useful.
 const RANGES_MAX: usize = 10_000;
-/// How long the bitmap may take that is read for an answer.
+/// Timeout for reading the bitmap for a reply.
 const LIMIT: Duration = Duration::from_secs(20);
-/// Before a page of it is asked for again that is being read.
+/// Delay before polling again for a bitmap page that is being read.
 const PAUSE: Duration = Duration::from_millis(1);
 
 const SILENT: &str = "the replicator does not answer in time";
 
 impl Replicator {
-    /// Keeps data that go after a split brain in `folder`. To be called before there are resources.
+    /// Stores divergence snapshots in the directory `folder`. Call this before creating resources.
     pub fn keep_in(&self, folder: PathBuf) {
         let shelf = Arc::new(Shelf::open(folder, &self.registry));
         if self.engine.ask(QUICK, move |engine: &mut Engine| engine.shelf = Some(shelf)).is_err() {
@@ -36,28 +36,28 @@ impl Replicator {
         shelf.map_err(|_| SILENT.to_owned())?.ok_or_else(|| "this node keeps no versions".to_owned())
     }
 
-    /// A disk is going to be attached: it and its kept versions see whether one was written to without the others.
+    /// Checks, before a disk is attached, whether it was written to without its snapshots.
     pub(crate) fn meet_versions(&self, disk: &str, superblock: &mut Superblock) {
         match self.shelf() {
             Ok(shelf) => shelf.meet(disk, superblock),
-            // Nothing is copied.
+            // No copy-on-write will take place.
             Err(_) => superblock.snapshot_uuid = 0,
         }
     }
 
-    /// What is kept.
+    /// Lists the divergence snapshots.
     ///
     /// # Errors
-    /// If the engine does not answer in time.
+    /// The engine does not reply in time.
     pub fn kept_versions(&self) -> Result<KeptVersions, String> {
         let (versions, problems) = self.shelf()?.list();
         Ok(KeptVersions { versions, problems })
     }
 
-    /// Deletes a kept version, which nobody uses.
+    /// Deletes a divergence snapshot, which must not be in use.
     ///
     /// # Errors
-    /// With what is in the way.
+    /// The reason why it cannot be deleted.
     pub fn drop_version(&self, id: u32) -> Result<(), String> {
         let shelf = self.shelf()?;
         let snapshot = shelf.take(id)?;
@@ -68,15 +68,15 @@ impl Replicator {
             volumes.filter_map(|v| v.disk.as_ref()).for_each(|disk| disk.keeper.forget(&forgotten));
             none_left.into_iter().for_each(|uuid| engine.forget_snapshots(uuid));
         };
-        // Where that fails, copies go on into a file without a name until the disk is detached.
+        // If this fails, copying continues into the unlinked file until the disk is detached.
         let told = self.engine.ask(QUICK, forget).map_err(|_| SILENT.to_owned());
         shelf.delete(&snapshot).and(told)
     }
 
-    /// What was written on this node since its data and the peer's parted.
+    /// What this node has written since its data diverged from the peer's.
     ///
     /// # Errors
-    /// With what is not there.
+    /// The resource, the volume or its bitmap is not available.
     pub fn written(&self, wanted: &Wanted) -> Result<Vec<Written>, String> {
         let all = self.view().ok_or(SILENT)?;
         let name = &wanted.resource;
@@ -143,7 +143,7 @@ impl Replicator {
 }
 
 impl Engine {
-    /// The disk whose metadata call its snapshots `uuid` has none any more.
+    /// Clears the snapshot ID `uuid` from the metadata of the disk that has it.
     pub fn forget_snapshots(&mut self, uuid: u64) {
         self.look_at_the_clock();
         let volumes = |(key, resource): (usize, &Resource)| {
@@ -155,7 +155,8 @@ impl Engine {
         }
     }
 
-    /// A part of what [`Replicator::written`] says, the generations of now and before, and how many blocks there are in all.
+    /// One batch of ranges for [`Replicator::written`], the current and the last common generation, and the total number of
+    /// blocks.
     fn written(
         &mut self,
         name: &str,

@@ -1,4 +1,5 @@
-//! Data that a node gives up after a split brain: the state of its disk is kept before anything is overwritten.
+//! Divergence snapshots. When a node discards its data after a split brain, the contents of its disk are preserved before
+//! anything is overwritten.
 //!
 //! ```text
 //!   Event::Met: this node's data go ─▶ writes to the disk wait ─▶ a store is made ─▶ they go on, behind copies
@@ -23,20 +24,20 @@ use crate::replicator::{PAUSE, QUICK};
 use crate::resource::Disk;
 pub(crate) use shelf::Shelf;
 
-/// Of a bit of the bitmap.
+/// The amount of data that one bitmap bit covers.
 const BLOCK_BYTES: u64 = 4096;
 
-/// Whether a store is being made for a volume.
+/// Whether a snapshot store is being created for a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Making {
     #[default]
     No,
     Yes,
-    /// A resync waits for it.
+    /// The store is being created, and a resync is waiting for it.
     Awaited,
 }
 
-/// What said whose data count.
+/// Describes what decided whose data survives.
 const fn by(solved: Option<Solved>) -> &'static str {
     match solved {
         Some(Solved::Automatically) => "a policy (after-sb-0pri, -1pri or -2pri) says so",
@@ -46,7 +47,7 @@ const fn by(solved: Option<Solved>) -> &'static str {
 }
 
 impl Engine {
-    /// Both nodes met, and perhaps each has data that the other one lacks.
+    /// Handles a handshake decision, which may show that both nodes have data that the other lacks.
     pub fn went_apart(&mut self, key: u32, number: u16, decision: &Decision) {
         if decision.discards_own() {
             return self.give_up_data(key, number, decision.solved);
@@ -67,7 +68,7 @@ impl Engine {
         }
     }
 
-    /// The peer's data are to replace those of this node, which only this node has.
+    /// Takes a snapshot, because the peer's data is about to replace data that only this node has.
     fn give_up_data(&mut self, key: u32, number: u16, solved: Option<Solved>) {
         let mut uuids = None;
         self.machine(key, |m, cx| uuids = m.name_snapshots(cx, number));
@@ -114,7 +115,7 @@ impl Engine {
         let body = move || {
             let made = wait_for_names(&me, key, number).and_then(|()| shelf.make(about, size, block));
             let forgets = made.is_err() && shelf.has_none(snapshot_uuid);
-            // An engine that is gone writes nothing any more.
+            // If the engine is gone, nothing writes to the disk any more.
             let _ = me.tell(move |engine: &mut Engine| {
                 engine.look_at_the_clock();
                 engine.store_made(key, number, made);
@@ -128,7 +129,7 @@ impl Engine {
         }
     }
 
-    /// Changes go on. Without a store the resync does, too: an admin or a policy said that these data may go.
+    /// Resumes writes. The resync proceeds even without a store, because an administrator or a policy chose to discard this data.
     fn store_made(&mut self, key: u32, number: u16, made: Result<Arc<Snapshot>, String>) {
         let (Some(shelf), me) = (self.shelf.clone(), self.me.clone()) else { return };
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
@@ -167,7 +168,8 @@ impl Engine {
     }
 }
 
-/// Waits until the disk knows that it has a snapshot: a version whose disk does not know it counts as one that was away.
+/// Waits until the snapshot ID is in the disk's metadata. A snapshot that its disk does not refer to is assumed to have missed
+/// writes.
 fn wait_for_names(engine: &ResidentRef<Engine>, key: u32, number: u16) -> Result<(), String> {
     let end = Instant::now() + QUICK;
     while Instant::now() < end {
@@ -183,7 +185,7 @@ fn wait_for_names(engine: &ResidentRef<Engine>, key: u32, number: u16) -> Result
 }
 
 impl Disk {
-    /// It was attached, and its metadata call its snapshots `uuid`: for those it had, copying goes on.
+    /// Resumes copy-on-write after an attach, for the existing snapshots with the ID `uuid`.
     pub fn go_on_keeping(
         &self,
         minor: u32,
@@ -199,7 +201,7 @@ impl Disk {
         })
     }
 
-    /// Has all that is overwritten from now on copied before.
+    /// Starts copying data to `snapshot` before it is overwritten.
     fn keep(
         &self,
         minor: u32,
@@ -221,7 +223,7 @@ impl Disk {
                 tracing::error!(
                     "block drbd{minor}: kept version {id} ends: {why}. Only what was copied before is left of it"
                 );
-                // The disk says it in place of the version's file.
+                // The snapshot's file cannot record that it ended, so record that in the disk's metadata.
                 if !is_noted && !engine.tell(move |engine: &mut Engine| engine.forget_snapshots(uuid)) {
                     tracing::error!("block drbd{minor}: after a restart, kept version {id} has newer data in it");
                 }

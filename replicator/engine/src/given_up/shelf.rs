@@ -1,4 +1,4 @@
-//! Stores of snapshots, as files in a folder, and their devices in the registry.
+//! Manages the snapshot stores, which are files in one directory, and their devices in the registry.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -16,27 +16,27 @@ use replicator_snapshot::{About, HEADER_BYTES, Header, Kept, Layout, MAP_PAGE_BY
 
 use crate::api::KeptVersion;
 
-/// Snapshots that a node has at most: each is an open file.
+/// Maximum number of snapshots per node. Each is an open file.
 const SNAPSHOTS_MAX: usize = 64;
-/// What is read of a map at a time.
+/// The size of each read of a map.
 const MAP_READ_BYTES: u64 = 1 << 20;
-/// The part of the file system that copies leave free: a tenth, where that is not more than what others need at once.
+/// Copies leave a tenth of the file system free, up to a limit that covers the immediate needs of other users.
 const FREE_PART: u64 = 10;
 const FREE_BYTES_MAX: u64 = 1 << 30;
-/// The end of the name of a store that is being made.
+/// The file name suffix of a store that is being created.
 const NEW: &str = ".new";
 
-/// See the module.
+/// All divergence snapshots of a node.
 pub(crate) struct Shelf {
     pub folder: PathBuf,
     registry: Arc<Registry>,
-    /// The oldest one first.
+    /// Oldest first.
     all: Mutex<Vec<Entry>>,
-    /// The last number that was given. Held while a store is made.
+    /// The last number assigned. Locked while a store is created.
     last: Mutex<u32>,
-    /// Snapshots of disks that may not know yet that all of them were deleted.
+    /// IDs whose snapshots were all deleted, but which a disk's metadata may still contain.
     deleted: Mutex<BTreeSet<u64>>,
-    /// Why states were not kept, or cannot be read.
+    /// Why snapshots could not be taken or cannot be read.
     problems: Mutex<Vec<String>>,
 }
 
@@ -46,13 +46,13 @@ struct Entry {
     disk: Arc<Mutex<Disk>>,
 }
 
-/// Where a snapshot's disk is.
+/// The location of a snapshot's disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Disk {
-    /// Nobody attached it in the life of this process: paths change.
+    /// This process has not attached the disk. The recorded path is not trusted, because paths change.
     Unseen,
     At(String),
-    /// The snapshot's device has this one now.
+    /// The snapshot's device now uses this other disk.
     Replaced(String),
 }
 
@@ -73,7 +73,7 @@ fn device_name(about: &About) -> String {
     format!("/dev/drbd{}-kept-{}", about.minor, about.id)
 }
 
-/// Bytes that copies may take of the file system that `folder` is on.
+/// The free space that copies may use on the file system of `folder`.
 fn room(folder: &Path) -> u64 {
     let Ok(found) = rustix::fs::statvfs(folder) else { return 0 };
     let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
@@ -81,7 +81,7 @@ fn room(folder: &Path) -> u64 {
 }
 
 impl Shelf {
-    /// That of `folder`, with what an earlier process left there.
+    /// Opens the directory `folder` and loads the snapshots that an earlier process left there.
     pub fn open(folder: PathBuf, registry: &Arc<Registry>) -> Shelf {
         let mut ids: Vec<u32> = Vec::new();
         let mut last = 0;
@@ -93,7 +93,7 @@ impl Shelf {
             last = last.max(name.split('.').next().and_then(|number| number.parse().ok()).unwrap_or(0));
             match name.parse() {
                 Ok(id) => ids.push(id),
-                // Nothing was overwritten before it had its name.
+                // Safe to delete: nothing is overwritten before a store has its final name.
                 Err(_) if name.ends_with(NEW) => drop(fs::remove_file(entry.path())),
                 Err(_) => {}
             }
@@ -123,14 +123,14 @@ impl Shelf {
         lock(&self.all).iter().find(|entry| entry.about().id == id).cloned()
     }
 
-    /// Gives the number of the snapshot that it leans on, or 0.
+    /// Loads a snapshot or reports the failure. Returns the number of the newer snapshot that it depends on, or 0.
     fn load_or_say(&self, id: u32) -> Option<u32> {
         let why = match self.load(id) {
             Ok(newer) => return Some(newer),
             Err(why) => why,
         };
         let path = self.path(id);
-        // Its disk is written to without it from now on.
+        // Set the file aside, because its disk will now be written to without it.
         let aside = path.with_extension("damaged");
         let moved = fs::rename(&path, &aside);
         let moved = moved.map_or_else(
@@ -138,13 +138,13 @@ impl Shelf {
             |()| format!("it is {} now", aside.display()),
         );
         self.complain(format!("{}: {why}: this version is lost; {moved}", path.display()));
-        // Older ones may have leaned on it, and whose it was is not known.
+        // Older snapshots may depend on this one, and its disk is unknown.
         let older = lock(&self.all).clone();
         older.iter().for_each(|entry| self.end(&entry.snapshot, "a later one is damaged"));
         None
     }
 
-    /// Of a snapshot only what was copied is left.
+    /// Ends a snapshot. Only the data that has been copied remains readable.
     fn end(&self, snapshot: &Snapshot, why: &str) {
         if snapshot.figures().is_cut_off {
             return;
@@ -156,7 +156,7 @@ impl Shelf {
         self.complain(format!("of the kept version {id} only what was copied is left: {why}{said}"));
     }
 
-    /// Says what went wrong, to the log and to whoever asks later.
+    /// Logs a problem and retains it for later queries.
     pub fn complain(&self, why: String) {
         tracing::error!("replicator: {why}");
         let mut problems = lock(&self.problems);
@@ -202,14 +202,14 @@ impl Shelf {
         Ok(newer)
     }
 
-    /// The last one of the disk whose metadata call its snapshots `uuid`.
+    /// The newest snapshot with the ID `uuid`.
     fn newest(&self, uuid: u64) -> Option<Arc<Snapshot>> {
         let all = lock(&self.all);
         let newest = all.iter().rev().find(|entry| uuid != 0 && entry.about().snapshot_uuid == uuid)?;
         Some(Arc::clone(&newest.snapshot))
     }
 
-    /// Puts a store on the shelf, and its device into the registry.
+    /// Adds a store to the list, and its device to the registry.
     fn add(
         &self,
         header: Header,
@@ -235,7 +235,7 @@ impl Shelf {
         snapshot
     }
 
-    /// Makes the store of a disk's present state; nobody writes to the disk meanwhile. `about` gets its number here.
+    /// Creates a store for a disk's current contents, and assigns its number. The disk must not be written to meanwhile.
     pub fn make(&self, about: About, size_bytes: u64, block_bytes: u32) -> Result<Arc<Snapshot>, String> {
         let mut last = lock(&self.last);
         if lock(&self.all).len() >= SNAPSHOTS_MAX {
@@ -258,7 +258,7 @@ impl Shelf {
         Ok(self.add(header, (Map::default(), false), Arc::new(store), Disk::At(disk)))
     }
 
-    /// The file, with all of its map, so that this never lacks room.
+    /// Creates the file with its map fully allocated, so that map updates never run out of space.
     fn write_new(&self, path: &Path, header: &Header) -> io::Result<()> {
         state::make_dir(&self.folder)?;
         let new = path.with_extension(&NEW[1..]);
@@ -277,13 +277,14 @@ impl Shelf {
         write().inspect_err(|_| drop(fs::remove_file(&new)))
     }
 
-    /// The version that has just what the disk has now, where there is one: a connection that was lost before it came to a resync.
+    /// The snapshot that matches the disk's current contents, if any. One exists if a connection was lost before its resync
+    /// started.
     pub fn untouched(&self, uuid: u64) -> Option<Arc<Snapshot>> {
         self.newest(uuid).filter(|newest| newest.is_untouched())
     }
 
-    /// The disk at `path` is going to be attached. Snapshots end that were away when it was attached before; those that are away now
-    /// will, since it does not name them any more.
+    /// Checks the snapshots of the disk at `path` before it is attached. Ends those that were absent during an earlier attach. If
+    /// its snapshots are absent now, clears their ID, so that they end when they reappear.
     pub fn meet(&self, path: &str, superblock: &mut Superblock) {
         let uuid = superblock.snapshot_uuid;
         if uuid != 0 && self.newest(uuid).is_none() {
@@ -302,8 +303,8 @@ impl Shelf {
         all.iter().filter(was_away).for_each(|e| self.end(&e.snapshot, "its disk was written to without it"));
     }
 
-    /// The disk at `path` is attached to the device `minor`, and its metadata call its snapshots `uuid`: the one that copies what is
-    /// overwritten.
+    /// Records that the disk at `path`, with the snapshot ID `uuid`, is attached to the device `minor`. Returns the snapshot that
+    /// must receive the copies of overwritten data.
     pub fn attached(&self, minor: u32, path: &str, uuid: u64) -> Option<Arc<Snapshot>> {
         for entry in lock(&self.all).iter() {
             let mut disk = lock(&entry.disk);
@@ -340,7 +341,7 @@ impl Shelf {
         (lock(&self.all).iter().map(version).collect(), lock(&self.problems).clone())
     }
 
-    /// Takes a snapshot from the shelf. An older one of the same disk has to go before it.
+    /// Removes a snapshot from the list. Older snapshots of the same disk must be removed first.
     pub fn take(&self, id: u32) -> Result<Arc<Snapshot>, String> {
         let mut all = lock(&self.all);
         let Some(at) = all.iter().position(|entry| entry.about().id == id) else {
@@ -357,7 +358,7 @@ impl Shelf {
         Ok(all.remove(at).snapshot)
     }
 
-    /// Whether no snapshot is left of a disk whose metadata call them `uuid`.
+    /// Whether no snapshot with the ID `uuid` remains.
     pub fn has_none(&self, uuid: u64) -> bool {
         let has_none = self.newest(uuid).is_none();
         if has_none {
@@ -366,7 +367,7 @@ impl Shelf {
         has_none
     }
 
-    /// Deletes what is left of a snapshot that was taken.
+    /// Deletes the device and the file of a snapshot that has been removed from the list.
     pub fn delete(&self, snapshot: &Snapshot) -> Result<(), String> {
         self.registry.remove(&device_name(&snapshot.header.about));
         let path = self.path(snapshot.header.about.id);
@@ -382,7 +383,7 @@ impl Drop for Shelf {
     }
 }
 
-/// Has the store of a snapshot say something for good.
+/// Durably writes a marker page to a snapshot's store.
 fn mark(snapshot: &Snapshot, at: u64, bytes: &[u8]) -> Result<(), IoError> {
     let mut block = bytes.to_vec();
     block.resize(PAGE_BYTES, 0);
@@ -390,7 +391,7 @@ fn mark(snapshot: &Snapshot, at: u64, bytes: &[u8]) -> Result<(), IoError> {
     store.write(at, &block, true)
 }
 
-/// The disk of a snapshot while the replicator may have it, too.
+/// Opens a snapshot's disk for reading, even if the replicator has it open too.
 fn open_to_read(path: &str) -> Result<Arc<dyn BlockDevice>, IoError> {
     let options = FileOptions { read_only: true, exclusive: false, ..FileOptions::default() };
     match FileDevice::open(Path::new(path), options) {

@@ -1,4 +1,4 @@
-//! `drbdsetup show`: what was configured, in the grammar of drbd.conf. Ganeti reads its nested sections.
+//! `drbdsetup show`: the current configuration in drbd.conf syntax. Ganeti parses its nested sections.
 
 use std::fmt::{self, Write as _};
 
@@ -7,7 +7,7 @@ use replicator_conf::{Address, Family, MetaDisk, quoted};
 
 use crate::kept::{Kept, KeptConnection, KeptVolume};
 
-/// What stands where a name is none of a resource.
+/// The message for an unknown resource name.
 pub const RESOURCE_UNKNOWN: &str = "No such resource";
 
 #[derive(Default)]
@@ -75,7 +75,8 @@ fn end(address: &Address) -> String {
     }
 }
 
-/// All resources, or one of them; `defaults`: also options that are as they always are. None where there is no such resource.
+/// Prints one resource or all. `defaults` includes options that have their default values. Returns `None` if the resource does
+/// not exist.
 pub fn configuration(kept: &Kept, name: Option<&str>, defaults: bool) -> Option<String> {
     let mut out = Text::default();
     let mut found = name.is_none();

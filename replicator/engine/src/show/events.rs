@@ -1,10 +1,10 @@
-//! `drbdsetup events2`: what there is, and what differs between two views of it.
+//! `drbdsetup events2`: the current state, and the differences between two states.
 
 use crate::api::{Connection, Event, Resource, Volume};
 
 use super::{connection, is_suspended, replication, resync_suspended, suspended};
 
-/// Something that events are about: a kind, what names it, what is told of it, and its counters.
+/// The subject of an event: its kind, identifying keys, properties and counters.
 struct Object {
     kind: &'static str,
     name: String,
@@ -19,7 +19,7 @@ impl Object {
     }
 }
 
-/// In the order in which they are told.
+/// A resource's objects, in the order in which they are reported.
 fn objects(r: &Resource) -> Vec<Object> {
     let waits = r.volumes.iter().find(|v| is_suspended(&v.state));
     let why = waits.map_or_else(|| "no".to_owned(), |v| suspended(&v.state));
@@ -66,7 +66,7 @@ fn event(resource: &str, at_us: u64, text: String, statistics: String) -> Event 
     Event { at_us, resource: resource.to_owned(), text, statistics }
 }
 
-/// Everything that there is.
+/// The `exists` events for a resource's current state.
 pub fn exists(resource: &Resource, at_us: u64) -> Vec<Event> {
     told(resource, at_us, "exists")
 }
@@ -80,14 +80,14 @@ fn told(resource: &Resource, at_us: u64, verb: &str) -> Vec<Event> {
     all.map(line).collect()
 }
 
-/// What became of a resource: it is new, gone, or otherwise than it was.
+/// The events for a resource that was created, destroyed or changed.
 pub fn changes(old: Option<&Resource>, new: Option<&Resource>, at_us: u64) -> Vec<Event> {
     let Some(name) = old.or(new).map(|r| r.name.as_str()) else { return Vec::new() };
     let (old, new) = (old.map(objects).unwrap_or_default(), new.map(objects).unwrap_or_default());
     let is_in =
         |all: &[Object], o: &Object| all.iter().any(|other| (other.kind, &other.name) == (o.kind, &o.name));
     let mut events = Vec::new();
-    // What stands on something else goes before it.
+    // Destroy dependent objects first.
     for kind in ["peer-device", "connection", "device", "resource"] {
         let gone = old.iter().filter(|o| o.kind == kind && !is_in(&new, o));
         events.extend(gone.map(|o| event(name, at_us, o.line("destroy", &[]), String::new())));
@@ -110,12 +110,12 @@ fn helper(verb: &str, resource: &str, v: (u16, u32), name: &str) -> String {
     )
 }
 
-/// A handler is called for a volume, given by its number and minor.
+/// The event for calling a handler on a volume, which is given by its number and minor.
 pub(crate) fn call(resource: &str, volume: (u16, u32), name: &str, at_us: u64) -> Event {
     event(resource, at_us, helper("call", resource, volume, name), String::new())
 }
 
-/// It ended; a handler that could not be run counts as one that failed.
+/// The event for a handler's exit. A handler that could not run counts as failed.
 pub(crate) fn response(
     resource: &str,
     volume: (u16, u32),
@@ -127,7 +127,7 @@ pub(crate) fn response(
     event(resource, at_us, text, String::new())
 }
 
-// Counters, each with a blank before it.
+// Counters, each with a leading space.
 
 pub(super) fn resource_statistics(r: &Resource) -> String {
     format!(" write-ordering:{}", r.volumes.first().map_or("none", |v| v.write_ordering.as_str()))

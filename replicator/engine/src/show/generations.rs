@@ -1,4 +1,4 @@
-//! `drbdsetup get-gi` and `show-gi`: what the node knows of its data, in the words that `drbdmeta` has for a disk that nobody uses.
+//! `drbdsetup get-gi` and `show-gi`: the generation identifiers, in the format that `drbdmeta` uses for a detached disk.
 
 use replicator_ondisk::{Flags, Superblock};
 use replicator_wire::{ConnectionState, DiskState, Role, State, Uuids};
@@ -20,12 +20,12 @@ fn superblock(uuids: &Uuids, state: &State) -> Superblock {
     }
 }
 
-/// In one line.
+/// Formats the generation identifiers on one line.
 pub fn generations(uuids: &Uuids, state: &State) -> String {
     format!("{}\n", superblock(uuids, state).generation())
 }
 
-/// For people.
+/// Formats the generation identifiers with explanations.
 pub fn generations_explained(uuids: &Uuids, state: &State) -> String {
     superblock(uuids, state).explained().to_string()
 }

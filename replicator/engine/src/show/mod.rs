@@ -26,7 +26,7 @@ pub use proc::{VERSION, proc};
 pub use shell::{shell, shell_unconfigured};
 pub use status::{Style, status};
 
-/// `2009-02-14 00:31:30`, by the machine's time zone.
+/// Formats a time like `2009-02-14 00:31:30`, in the local time zone.
 pub(crate) fn moment(unix: u64) -> String {
     let t = reactor::clock::local(unix);
     format!("{}-{:02}-{:02} {:02}:{:02}:{:02}", t.year, t.month, t.day, t.hour, t.minute, t.second)
@@ -36,13 +36,13 @@ pub(crate) fn is_suspended(state: &State) -> bool {
     state.suspended || state.suspended_no_data || state.suspended_fencing
 }
 
-/// Reasons that hold, or `no`.
+/// The reasons that apply, or `no`.
 fn reasons(all: [(bool, &str); 3]) -> String {
     let held: Vec<&str> = all.iter().filter(|(holds, _)| *holds).map(|(_, word)| *word).collect();
     if held.is_empty() { "no".to_owned() } else { held.join(",") }
 }
 
-/// Why requests wait.
+/// Why I/O is suspended.
 fn suspended(state: &State) -> String {
     reasons([
         (state.suspended, "user"),
@@ -60,7 +60,7 @@ fn resync_suspended(state: &State) -> String {
     ])
 }
 
-/// What is mirrored, as `replication:` says it.
+/// The value of the `replication:` field.
 fn replication(state: Conn) -> &'static str {
     match state {
         Conn::Connected => "Established",
@@ -69,7 +69,7 @@ fn replication(state: Conn) -> &'static str {
     }
 }
 
-/// How far a connection is, as `connection:` says it.
+/// The value of the `connection:` field.
 fn connection(state: Conn) -> &'static str {
     match state {
         Conn::WFConnection => "Connecting",

@@ -1,6 +1,7 @@
 //! /proc/drbd, in the format of 8.4.
 //!
-//! Programs read it by position: `N:` stands alone before `cs:`, the counters are thirteen in one line, and there are no empty lines.
+//! Programs parse it by position: `N:` is a separate word before `cs:`, the thirteen counters are on one line, and there are no
+//! empty lines.
 
 use std::fmt::Write as _;
 
@@ -9,14 +10,14 @@ use replicator_wire::ConnectionState as Conn;
 use super::is_suspended;
 use crate::api::{Progress, Resource, Volume};
 
-/// The first line: programs choose their way by it.
+/// The first line, which programs use to detect the version.
 pub const VERSION: &str = "version: 8.4.11 (api:1/proto:86-101)\n";
-/// Signs in a bar.
+/// The width of a progress bar.
 const BAR: usize = 20;
-/// From this size on, a resync is told in MiB.
+/// Larger resyncs are reported in MiB.
 const LARGE_BYTES: u64 = 4 << 30;
 
-/// All devices, by their minor numbers.
+/// Prints all devices, sorted by minor number.
 pub fn proc(resources: &[Resource]) -> String {
     let mut volumes: Vec<(&Resource, &Volume)> =
         resources.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))).collect();
@@ -74,7 +75,7 @@ fn device(out: &mut String, resource: &Resource, v: &Volume) {
 }
 
 fn bar(out: &mut String, progress: &Progress, state: Conn) {
-    // Of a thousand: 999 until the end, so that nobody takes the last blocks for done.
+    // Per mille, capped at 999 so that an almost finished resync does not look complete.
     let done = ((progress.ratio() * 1000.0) as usize).min(999);
     let filled = done * BAR / 1000;
     let verifies = matches!(state, Conn::VerifyS | Conn::VerifyT);

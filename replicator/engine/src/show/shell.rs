@@ -1,11 +1,12 @@
-//! `drbdsetup sh-status`: assignments for a shell to evaluate, and for each volume a call of what the shell makes of them.
+//! `drbdsetup sh-status`: variable assignments for a shell to evaluate, followed for each volume by a call to the shell's
+//! processing function.
 
 use std::fmt::Write as _;
 
 use super::is_suspended;
 use crate::api::Volume;
 
-/// A volume of the resource `name`.
+/// Prints a volume of the resource `name`.
 pub fn shell(name: &str, v: &Volume) -> String {
     let flag = |yes: bool| if yes { "1" } else { "" };
     let state = &v.state;
@@ -22,7 +23,7 @@ pub fn shell(name: &str, v: &Volume) -> String {
     out
 }
 
-/// A device that there is not.
+/// Prints a device that does not exist.
 pub fn shell_unconfigured(minor: u32) -> String {
     let empty =
         ["role", "peer", "disk", "pdsk", "flags_susp", "flags_aftr_isp", "flags_peer_isp", "flags_user_isp"];
@@ -33,7 +34,7 @@ pub fn shell_unconfigured(minor: u32) -> String {
     )
 }
 
-/// A word that a shell reads as it is, whatever is in it.
+/// Quotes a word so that a shell reads it literally.
 fn quoted(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.+:@%/".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {

@@ -7,16 +7,16 @@ use replicator_wire::{ConnectionState as Conn, State};
 use super::{connection, events, is_suspended, moment, replication, resync_suspended, suspended};
 use crate::api::{Resource, Volume};
 
-/// How much is told.
+/// The level of detail.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Style {
-    /// Also what is as it always is.
+    /// Also print fields that have their usual values.
     pub verbose: bool,
-    /// Counters.
+    /// Print the counters.
     pub statistics: bool,
 }
 
-/// A paragraph about a resource, with an empty line behind it.
+/// Prints a resource's paragraph, followed by an empty line.
 pub fn status(resource: &Resource, style: Style) -> String {
     let Style { verbose, statistics } = style;
     let mut out = format!("{} role:{}", resource.name, resource.role());
@@ -29,7 +29,7 @@ pub fn status(resource: &Resource, style: Style) -> String {
         let _ = write!(out, "\n   {}", events::resource_statistics(resource));
     }
     out.push('\n');
-    // A single volume needs no number, unless it is another one than 0.
+    // A single volume needs no number, unless its number is not 0.
     let is_named = verbose || !matches!(resource.volumes.as_slice(), [only] if only.number == 0);
     let name = |v: &Volume| if is_named { format!("volume:{} ", v.number) } else { String::new() };
     for v in &resource.volumes {
@@ -40,7 +40,7 @@ pub fn status(resource: &Resource, style: Style) -> String {
         }
         out.push('\n');
         for one in &v.suspensions {
-            // A word each, as everything here; DRBD has no such line.
+            // Each field must be one word, like all others. DRBD has no such line.
             let [since, until] = [one.since, one.until].map(|at| moment(at).replace(' ', "T"));
             let program = one.command.split(' ').next().unwrap_or_default();
             let (name, pid) = one.caller.as_ref().map_or((program, one.pid), |(name, pid)| (name, *pid));
@@ -75,7 +75,7 @@ fn peer(out: &mut String, resource: &Resource, style: Style, name: &dyn Fn(&Volu
         let State { connection, peer_disk, .. } = v.state;
         let _ = write!(out, "    {}replication:{} peer-disk:{peer_disk}", name(v), replication(connection));
         if let Some(progress) = v.progress {
-            // All of it is there only when it is over.
+            // Never show 100% before the end.
             let _ = write!(out, " done:{:.2}", (progress.ratio() * 100.0).min(99.99));
         }
         let paused = resync_suspended(&v.state);
