@@ -1,10 +1,11 @@
-//! Requests that wait because somebody asked for it (`suspend-io`), as a snapshot needs it.
+//! I/O suspension on request (`suspend-io`), as needed for a snapshot.
 //!
-//! Several may ask for it at the same time: requests go on once the last one has resumed. Who never does is not waited for: each suspension
-//! ends by itself after [`LIMIT`]. Whoever resumes after that is told, since what was copied meanwhile is not of one moment.
+//! Several callers may suspend a device at the same time, and I/O continues when the last one has resumed. Each suspension
+//! expires after [`LIMIT`], in case its caller never resumes. A caller that resumes after that gets an error, because whatever it
+//! copied is not a point-in-time image.
 //!
-//! Whose suspension somebody resumes is known by the processes that both were called by, for as long as one of these is the same: a
-//! script, or the daemon of a tool. Over ssh nothing tells two callers from each other; then they are counted.
+//! A resume is matched to its suspension by the ancestor processes that both commands share, such as a script or a tool's daemon.
+//! Callers over ssh cannot be distinguished, so they are only counted.
 
 use std::time::Duration;
 
@@ -19,39 +20,38 @@ use crate::news::unix_us;
 use crate::show::moment;
 use crate::wishes::Awaited;
 
-/// How long requests wait for somebody who does not resume. A snapshot takes a second or two, and a machine that has the device by iSCSI gives
-/// a request up after 30.
+/// The timeout of a suspension. A snapshot takes a second or two, and an iSCSI initiator times out a request after 30 seconds.
 pub const LIMIT: Duration = Duration::from_secs(25);
-/// How long it is known that a suspension ended by itself: its caller may still come.
+/// How long an expired suspension is remembered, because its caller may still resume.
 const REMEMBERED: Duration = Duration::from_secs(600);
-/// Suspensions of a device at a time.
+/// Maximum number of suspensions per device.
 const SUSPENSIONS_MAX: usize = 32;
-/// Processes that a caller is known by.
+/// Maximum number of processes recorded for a caller.
 const KIN_MAX: usize = 32;
-/// Bytes that are kept of a command.
+/// Maximum recorded length of a command line.
 const COMMAND_BYTES_MAX: usize = 200;
 
-/// A process, as nobody else is ever called: numbers are used again.
+/// A unique process identity. The PID alone is not enough, because PIDs are reused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Process {
     pid: i32,
-    /// In ticks since the machine started.
+    /// The start time, in ticks since boot.
     born: u64,
     name: String,
 }
 
-/// Who asks for something.
+/// The process that made a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Caller {
     command: String,
     pid: i32,
-    /// The process itself, who called it, and so on up to the first process.
+    /// The process and its ancestors, up to init.
     kin: Vec<Process>,
 }
 
-/// Reads `/proc/PID/stat`: the process, and who called it.
+/// Parses `/proc/PID/stat` into the process and its parent's PID.
 fn process(stat: &str) -> Option<(Process, i32)> {
-    // The name may have blanks and parentheses in it.
+    // The name may contain spaces and parentheses.
     let (head, rest) = stat.rsplit_once(')')?;
     let (pid, name) = head.split_once('(')?;
     let fields: Vec<&str> = rest.split_whitespace().collect();
@@ -61,7 +61,7 @@ fn process(stat: &str) -> Option<(Process, i32)> {
 }
 
 impl Caller {
-    /// The process with that number, which waits for an answer.
+    /// Identifies the process `pid`, which is waiting for a reply.
     pub fn of(pid: i32) -> Caller {
         let words = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let words = String::from_utf8_lossy(&words[..words.len().min(COMMAND_BYTES_MAX)]).into_owned();
@@ -79,32 +79,32 @@ impl Caller {
         Caller { command, pid, kin }
     }
 
-    /// How many of the processes that called both are the same: the more, the nearer.
+    /// The number of ancestors that both callers share. More means more closely related.
     fn nearness(&self, other: &Caller) -> usize {
         let (ours, theirs) = (self.kin.iter().rev(), other.kin.iter().rev());
         ours.zip(theirs).take_while(|(one, other)| (one.pid, one.born) == (other.pid, other.born)).count()
     }
 }
 
-/// What is left of a suspension.
+/// The state of a suspension.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum Stage {
-    /// Requests wait for its caller.
+    /// I/O is suspended for its caller.
     Holds,
-    /// It ended by itself, and requests have waited for others since.
+    /// It has expired, but I/O has stayed suspended for other callers.
     Over,
-    /// It ended by itself, and requests went on.
+    /// It has expired, and I/O has resumed.
     Broken,
 }
 
-/// A suspension.
+/// One caller's suspension of a device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Suspension {
     by: Caller,
-    /// Since when, in seconds since 1970.
+    /// When it started, in Unix time.
     at: u64,
-    /// When it ends by itself, in nanoseconds of the machine's clock.
+    /// When it expires, in nanoseconds of the host's monotonic clock.
     until: u64,
     stage: Stage,
 }
@@ -114,7 +114,7 @@ impl Suspension {
         Mono::from_nanos(self.until)
     }
 
-    /// For people.
+    /// The suspension as shown in the status.
     fn view(&self) -> api::Suspension {
         api::Suspension {
             command: self.by.command.clone(),
@@ -126,13 +126,13 @@ impl Suspension {
     }
 }
 
-/// Those of a device, the oldest one first.
+/// A device's suspensions, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Suspensions(Vec<Suspension>);
 
 impl Suspensions {
-    /// Whether requests wait.
+    /// Whether I/O is suspended.
     pub(crate) fn hold(&self) -> bool {
         self.0.iter().any(|one| one.stage == Stage::Holds)
     }
@@ -141,12 +141,12 @@ impl Suspensions {
         self.0.is_empty()
     }
 
-    /// Callers that did not come for long.
+    /// Drops suspensions that expired long ago.
     fn forget(&mut self, now: Mono) {
         self.0.retain(|one| one.stage == Stage::Holds || now < one.until() + REMEMBERED);
     }
 
-    /// One more; false: there are too many.
+    /// Adds a suspension. Returns false if there are too many.
     fn add(&mut self, now: Mono, at: u64, by: Caller) -> bool {
         self.forget(now);
         if self.0.len() >= SUSPENSIONS_MAX {
@@ -157,7 +157,7 @@ impl Suspensions {
         true
     }
 
-    /// Requests go on unless somebody is left for whom they wait.
+    /// Marks expired suspensions as broken if no active one is left, because I/O then resumes.
     fn look(&mut self) {
         if !self.hold() {
             let over = self.0.iter_mut().filter(|one| one.stage == Stage::Over);
@@ -165,7 +165,7 @@ impl Suspensions {
         }
     }
 
-    /// Ends what is due, and gives it.
+    /// Expires the suspensions that are due, and returns them.
     fn tend(&mut self, now: Mono) -> Vec<Suspension> {
         let due = self.0.iter_mut().filter(|one| one.stage == Stage::Holds && one.until() <= now);
         let ended = due
@@ -183,7 +183,7 @@ impl Suspensions {
         holds.map(Suspension::until).min().unwrap_or(Mono::NEVER)
     }
 
-    /// Takes back what `by` asked for. Gives a suspension that ended by itself, if it was that one, or may have been.
+    /// Removes the suspension of `by`. Returns a broken suspension if it was, or may have been, that caller's.
     fn resume(&mut self, now: Mono, by: &Caller) -> Option<Suspension> {
         self.forget(now);
         let nearest = self.0.iter().map(|one| one.by.nearness(by)).max()?;
@@ -191,13 +191,13 @@ impl Suspensions {
         let broken = own.clone().find(|&at| self.0[at].stage == Stage::Broken);
         let whole = own.find(|&at| self.0[at].stage != Stage::Broken);
         let told = broken.map(|at| self.0[at].clone());
-        // Where nobody can say which of the two it was, the other caller is told as well when it comes.
+        // If the match is ambiguous, keep the broken one, so that the other caller also gets the error.
         whole.or(broken).map(|at| self.0.remove(at));
         self.look();
         told
     }
 
-    /// Those for which requests wait, for people.
+    /// The active suspensions, as shown in the status.
     pub(crate) fn view(&self) -> Vec<api::Suspension> {
         let holds = self.0.iter().filter(|one| one.stage == Stage::Holds);
         holds.map(Suspension::view).collect()
@@ -205,7 +205,7 @@ impl Suspensions {
 }
 
 impl Engine {
-    /// Has a device's requests wait for `by`.
+    /// Suspends a device's I/O on behalf of `by`.
     pub fn suspend(&mut self, minor: u32, by: &Caller) -> Result<Outcome, Refused> {
         self.look_at_the_clock();
         let (key, number) = self.find_minor(minor)?;
@@ -226,14 +226,14 @@ impl Engine {
         if waits { Ok(Outcome::Done(ok(String::new()))) } else { self.device(minor, &Action::SuspendIo) }
     }
 
-    /// `by` needs that no longer. Requests go on if nobody else does, whatever else they waited for.
+    /// Ends the suspension of `by`. If it was the last one, I/O resumes, even if it was also suspended for another reason.
     pub fn resume(&mut self, minor: u32, by: &Caller) -> Result<Outcome, Refused> {
         self.look_at_the_clock();
         let (key, number) = self.find_minor(minor)?;
         if self.is_awaited(key, Awaited::Wish(number)) {
             return Ok(Outcome::Again);
         }
-        // What is due by now has ended.
+        // First expire whatever is due.
         self.tend_suspensions(key);
         let now = self.now;
         let Some(volume) = self.volume(key, number) else { return Err(Refused::minor()) };
@@ -266,7 +266,7 @@ impl Engine {
         Err(Refused::new(162, words).at(minor))
     }
 
-    /// Ends suspensions whose callers do not come, and says when the next one ends.
+    /// Expires suspensions whose callers have not resumed, and returns the next expiry time.
     pub fn tend_suspensions(&mut self, key: u32) -> Mono {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };
@@ -295,7 +295,7 @@ impl Engine {
         volumes.into_iter().flatten().map(|volume| volume.suspensions.due()).min().unwrap_or(Mono::NEVER)
     }
 
-    /// A device is there again: its requests wait for those for whom they did in the process before.
+    /// Restores a recreated device's suspensions from the previous process.
     pub fn suspend_again(&mut self, key: u32, number: u16) {
         let Some(minor) = self.volume(key, number).map(|volume| volume.minor) else { return };
         let Some(before) = self.kept().suspensions.get(&minor).cloned() else { return };
@@ -354,7 +354,7 @@ mod tests {
         let (one, other) = (caller(&[20, 10, 1]), caller(&[21, 11, 1]));
         let mut all = two(&one, &other);
         assert_eq!(all.resume(at(0), &caller(&[30, 10, 1])), None);
-        // What is left is the other one's.
+        // The other caller's suspension remains.
         assert_eq!((all.hold(), all.view().len(), all.view()[0].since), (true, 1, 1010));
         assert_eq!(all.resume(at(0), &caller(&[31, 11, 1])), None);
         assert!(!all.hold() && all.is_empty());
@@ -370,7 +370,7 @@ mod tests {
         assert!(all.hold(), "the other one needs it");
         assert_eq!(all.resume(at(0), &other), None);
         assert!(!all.hold());
-        // The next snapshot of the other one begins and ends while the late one is still not there.
+        // The other caller's next snapshot starts and ends before the late caller resumes.
         assert!(all.add(at(40), 1040, other.clone()));
         assert_eq!(all.resume(at(0), &other), None);
         assert_eq!(all.resume(at(0), &late).map(|one| one.at), Some(1000));
@@ -388,7 +388,7 @@ mod tests {
 
     #[test]
     fn where_nobody_can_tell_them_apart_both_are_told() {
-        // Both came over ssh: only the server and the first process are the same.
+        // Both came over ssh, so they share only the server and init.
         let (late, other) = (caller(&[20, 5, 1]), caller(&[21, 5, 1]));
         let mut all = Suspensions::default();
         assert!(all.add(at(0), 1000, late) && all.tend(at(25)).len() == 1);
@@ -397,7 +397,7 @@ mod tests {
         assert!(!all.hold(), "one of two that were asked for was still there");
         assert!(all.resume(at(0), &caller(&[23, 5, 1])).is_some());
         assert!(all.is_empty());
-        // A caller that never comes is forgotten, and troubles nobody then.
+        // A caller that never resumes is forgotten, and then causes no errors.
         let mut all = Suspensions::default();
         assert!(all.add(at(0), 1000, caller(&[20, 5, 1])) && all.tend(at(25)).len() == 1);
         assert!(all.add(at(625), 1625, caller(&[21, 5, 1])));

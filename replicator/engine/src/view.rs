@@ -1,4 +1,4 @@
-//! The engine's resources as data, and who hears when they change.
+//! Builds the status of the engine's resources, and reports changes to listeners.
 
 use replicator_ondisk::{Flags, Superblock};
 use replicator_peer::state::NOTHING;
@@ -13,7 +13,7 @@ use crate::pace::Pace;
 use crate::resource::{Resource, Volume};
 use crate::show;
 
-/// A volume's state; the connection's where there is none.
+/// A volume's state. While it is not connected, the connection state comes from the resource's connection.
 pub(crate) fn state_of(resource: &Resource, volume: u16) -> State {
     with_connection(resource, resource.machine.state(volume).unwrap_or(NOTHING))
 }
@@ -26,7 +26,7 @@ fn with_connection(resource: &Resource, mut state: State) -> State {
     state
 }
 
-/// What the superblock of a disk says of the peer.
+/// The peer's last state according to a disk's superblock.
 pub(crate) fn peer_was(superblock: &Superblock) -> PeerWas {
     let flags = superblock.flags;
     match (flags.has(Flags::PEER_OUTDATED), flags.has(Flags::CONNECTED)) {
@@ -37,7 +37,7 @@ pub(crate) fn peer_was(superblock: &Superblock) -> PeerWas {
 }
 
 impl Engine {
-    /// Everything that there is.
+    /// The status of all resources.
     pub fn view(&mut self) -> Vec<api::Resource> {
         let keys: Vec<u32> = self.resources.iter().map(|(key, _)| key as u32).collect();
         let mut all: Vec<api::Resource> = keys.into_iter().filter_map(|key| self.view_of(key)).collect();
@@ -96,8 +96,8 @@ impl Engine {
         Some(api::Resource { name, volumes, connection, has_fenced })
     }
 
-    /// Tells of what became of a resource since this was called last. The states are those that its machine told of, one after the
-    /// other: it may be further already.
+    /// Reports a resource's changes since the last call. Uses the states that the state machine has reported, in order, although
+    /// it may already be further ahead.
     pub fn note(&mut self, key: u32) {
         let Some(mut new) = self.view_of(key) else { return };
         if let Some(resource) = self.resources.get(key as usize) {
@@ -111,14 +111,14 @@ impl Engine {
         self.told.insert(new.name.clone(), new);
     }
 
-    /// Tells that a resource is gone.
+    /// Reports that a resource was deleted.
     pub fn note_gone(&mut self, name: &str) {
         if let Some(old) = self.told.remove(name) {
             self.news.tell(show::changes(Some(&old), None, unix_us()));
         }
     }
 
-    /// Tells of resources that are new, and of connections that are further or ended.
+    /// Reports new resources and changed connection states.
     pub fn note_all(&mut self) {
         let is_other = |resource: &Resource| {
             let state = resource.connection.as_ref().map(|c| c.state());
@@ -134,7 +134,7 @@ impl Engine {
 }
 
 impl Volume {
-    /// What needs no machine to be known.
+    /// The parts of the status that do not come from the state machine.
     fn facts(&self) -> api::Volume {
         api::Volume {
             number: self.number,

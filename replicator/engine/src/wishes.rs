@@ -1,4 +1,4 @@
-//! What an admin wants of a device, and who waits for the answer.
+//! Administrative actions on a device, and the callers that wait for their results.
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
@@ -14,29 +14,29 @@ use crate::engine::Engine;
 use crate::resource::Resource;
 use crate::view::state_of;
 
-/// What somebody waits for.
+/// What a caller is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Awaited {
-    /// The answer to a wish, for a volume.
+    /// The result of an administrative action on a volume.
     Wish(u16),
-    /// A disk that is given back.
+    /// The detach of a disk.
     Detached(u16),
     /// The flush of a disk.
     Flushed(u16),
-    /// The peer.
+    /// A connection to the peer.
     Connected,
     /// The end of the connection.
     Parted,
 }
 
-/// Whom a node asks that is to be primary again.
+/// Whether a node that is returning as primary must consult its peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Peer {
-    /// Nobody: this node went on without it before.
+    /// No: this node was already running without the peer.
     WasGone,
-    /// There is a connection, or a try to have one.
+    /// Yes: a connection exists or is being attempted.
     IsToCome,
-    /// The same, as soon as this node has said that it wants to be primary.
+    /// Yes: an attempt starts as soon as this node has declared that it wants to be primary.
     IsToBeCalled,
 }
 
@@ -55,19 +55,19 @@ impl Engine {
             .is_some_and(|r| r.waiters.iter().any(|(awaited, _)| *awaited == what))
     }
 
-    /// Answers those who wait for it.
+    /// Replies to all callers that are waiting for `what`.
     pub fn answer(&mut self, key: u32, what: Awaited, reply: &Reply) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         resource.waiters.retain(|(awaited, waiter)| {
             if *awaited == what {
-                // Who gave up waiting needs no answer.
+                // A caller that has timed out needs no reply.
                 let _ = waiter.try_send(reply.clone());
             }
             *awaited != what
         });
     }
 
-    /// Has a device be primary again, once it is known that the peer did not take over.
+    /// Promotes a device again, once it is known that the peer did not take over.
     pub fn return_as_primary(&mut self, minor: u32, peer: Peer) -> Result<(), Refused> {
         self.look_at_the_clock();
         let (key, number) = self.find_minor(minor)?;
@@ -88,8 +88,8 @@ impl Engine {
         Ok(())
     }
 
-    /// The answer to a promotion or another wish. Where only the peer's unknown state is in the way, the handler is run that keeps
-    /// the peer from going on, and then it is asked again.
+    /// Handles the result of a promotion or another action. If the only obstacle is the peer's unknown state, runs `fence-peer`
+    /// and then retries.
     pub fn answer_or_fence(
         &mut self,
         key: u32,
@@ -109,7 +109,7 @@ impl Engine {
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
         let (may_fence, forces) = (std::mem::take(&mut volume.may_fence), volume.forces && !guarded);
         if answer.is_err() && !self.is_awaited(key, Awaited::Wish(number)) {
-            // The disk is not given back: the data need it.
+            // A detach was refused, because the data needs this disk.
             return self.answer_wish(key, Awaited::Detached(number), minor, answer);
         }
         if !unknown || !may_fence {
@@ -126,14 +126,14 @@ impl Engine {
             }
             let state = engine.resources.get(key as usize).and_then(|r| r.machine.state(number));
             if state.is_some_and(|state| state.disk == DiskState::Outdated) {
-                // The refusal follows once the metadata say that the disk is outdated.
+                // The refusal follows once the metadata records that the disk is outdated.
                 return engine.machine(key, |m, cx| m.promote(cx, number, false));
             }
             engine.answer_wish(key, Awaited::Wish(number), minor, answer);
         });
     }
 
-    /// The machine's answer to a wish.
+    /// Passes the state machine's result to the waiting callers.
     pub fn answer_wish(&mut self, key: u32, what: Awaited, minor: u32, answer: Result<(), StateAnswer>) {
         let reply = match answer {
             Ok(()) => Reply::Over(ok(String::new())),
@@ -143,8 +143,9 @@ impl Engine {
         self.answer(key, what, &reply);
     }
 
-    /// Whether a node that has just come up could miss newer data of its peer, or would take the device from a primary that only left for
-    /// a moment: the peer has some seconds to come. If it does not, DRBD's users expect to go on, and the log says what that may cost.
+    /// Whether a promotion must still wait for the peer, which gets a few seconds to connect. A node that has just started could
+    /// miss newer data, or take the device from a primary that left only briefly. After that time the promotion proceeds, as DRBD
+    /// users expect, and the log warns of the risk.
     fn is_early(&self, key: u32, volume: u16) -> bool {
         let Some(resource) = self.resources.get(key as usize).filter(|r| !r.is_guarded()) else {
             return false;
@@ -173,7 +174,7 @@ impl Engine {
             Action::WaitConnect { .. } => {
                 let (tell, told) = self.later(key, Awaited::Connected);
                 if state.connection >= ConnectionState::Connected {
-                    // It is there already.
+                    // Already connected.
                     let _ = tell.try_send(Reply::Over(ok(String::new())));
                 }
                 return Ok(Outcome::Later(told));
@@ -208,12 +209,12 @@ impl Engine {
                 match state.connection {
                     ConnectionState::Connected if clear_bitmap && is_new => Some(Wish::DisksAreEqual),
                     ConnectionState::StandAlone => Some(Wish::NewGeneration { clear_bitmap }),
-                    // Data that were replicated before are equal only where a resync says so.
+                    // Data that has been replicated before is known to be equal only after a resync.
                     _ => return Err(Refused::new(151, "Need to be StandAlone".into()).at(minor)),
                 }
             }
             Action::CheckResize => return nothing,
-            // Questions are answered elsewhere.
+            // Read-only requests are handled elsewhere.
             _ => return Err(Refused::new(162, "Invalid configuration request".into()).at(minor)),
         };
         if self.is_awaited(key, Awaited::Wish(number)) {
@@ -240,7 +241,7 @@ impl Engine {
     }
 }
 
-/// Said by those who were waited for.
+/// Wraps a final reply for a waiting caller.
 pub(crate) fn over(answer: Answer) -> Reply {
     Reply::Over(answer)
 }

@@ -1,4 +1,4 @@
-//! A node of a simulated world: a resource with one volume, its disk, and the glue that an engine would be. For tests only.
+//! A simulated node for tests: a resource with one volume, its disk, and the glue code that stands in for the engine.
 #![allow(clippy::unwrap_used)]
 
 use std::cell::RefCell;
@@ -15,17 +15,17 @@ use replicator_peer::{Attachment, Cx, DiskToken, Output, Resource, VolumeConfig}
 use world::FaultDevice;
 use world::disk::InFlight;
 
-/// What the disk, or the glue before it, does wrong on purpose.
+/// Deliberate faults of the disk or the glue code.
 pub trait Lies {
-    /// The disk says that it did that, and does nothing. `is_data`: it is no request for metadata.
+    /// Whether the disk acknowledges this request without executing it. `is_data` is false for a metadata request.
     fn skips(&self, resource: &Resource, layout: &Layout, request: &Request, is_data: bool) -> bool;
-    /// What is written in place of a superblock.
+    /// Alters a superblock before it is written.
     fn distort(&self, superblock: &mut Superblock);
-    /// A disk that fails says that it did what it was asked for.
+    /// Whether failed disk requests are reported as successful.
     fn hides_errors(&self) -> bool;
 }
 
-/// What a request to the disk is for.
+/// The purpose of a disk request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Data(DiskToken),
@@ -33,14 +33,14 @@ enum Purpose {
     Superblock(u64),
 }
 
-/// Where requests come back to.
+/// Collects completed requests.
 #[derive(Default)]
 pub struct Collector {
     done: RefCell<Vec<(u64, Request)>>,
 }
 
 impl Collector {
-    /// What came since the last time.
+    /// The requests completed since the last call.
     pub fn take(&self) -> Vec<(u64, Request)> {
         self.done.take()
     }
@@ -58,29 +58,29 @@ impl Drop for Collector {
     }
 }
 
-/// See the module.
+/// A simulated replica node.
 pub struct Machine<L> {
-    /// The machine of the device.
+    /// The replication state machine.
     pub resource: Resource,
-    /// Its disk, metadata at the end.
+    /// The backing disk, with internal metadata.
     pub disk: FaultDevice,
     context: ChannelContext,
     channel: Rc<dyn Channel>,
     collector: Rc<Collector>,
     purposes: Vec<Purpose>,
-    /// Its chances.
+    /// The node's source of randomness.
     pub random: SeededRandom,
     pool: Pool,
-    /// What the disk, or the glue before it, does wrong.
+    /// The deliberate faults, if any.
     pub lies: Option<L>,
 }
 
-/// Where a disk's metadata are.
+/// The layout of a disk's metadata.
 pub fn layout(disk: &FaultDevice) -> Layout {
     Layout::new(Place::Internal, disk.geometry().size_bytes, Stripes::default()).unwrap()
 }
 
-/// Has a request done at once, by a disk that does nothing else.
+/// Executes a request synchronously on an otherwise idle disk.
 fn run(disk: &FaultDevice, mut request: Request) -> Request {
     let context = ChannelContext::hostless();
     let channel = disk.open(&context).unwrap();
@@ -94,7 +94,7 @@ fn run(disk: &FaultDevice, mut request: Request) -> Request {
     request
 }
 
-/// Does the steps of a change.
+/// Executes the steps of a metadata change.
 fn carry_out(disk: &FaultDevice, steps: Vec<Step>) {
     let run = |request| run(disk, request);
     let write = |offset, bytes: &[u8]| {
@@ -121,13 +121,13 @@ fn carry_out(disk: &FaultDevice, steps: Vec<Step>) {
     }
 }
 
-/// Makes new metadata.
+/// Creates new metadata.
 pub fn create(disk: &FaultDevice) {
     let layout = layout(disk);
     carry_out(disk, change::create(&Superblock::default(), &layout, layout.data_sectors_max()));
 }
 
-/// Reads the superblock of a disk that nobody uses; after a crash the log is applied first.
+/// Reads the superblock of a detached disk. After a crash, first applies the activity log.
 fn recover(disk: &FaultDevice) -> Superblock {
     let layout = layout(disk);
     let read = |offset, len: u64| {
@@ -147,7 +147,7 @@ fn recover(disk: &FaultDevice) -> Superblock {
 }
 
 impl<L: Lies> Machine<L> {
-    /// Starts on a disk that has metadata.
+    /// Starts a node on a disk that has metadata.
     pub fn start(disk: FaultDevice, config: VolumeConfig, seed: u64, now: Mono) -> Machine<L> {
         let context = ChannelContext::hostless();
         let channel = disk.open(&context).unwrap();
@@ -167,7 +167,7 @@ impl<L: Lies> Machine<L> {
         machine
     }
 
-    /// Gives the node its disk.
+    /// Attaches the node's disk.
     pub fn attach(&mut self, now: Mono) {
         let superblock = recover(&self.disk);
         let attachment = Attachment {
@@ -181,12 +181,12 @@ impl<L: Lies> Machine<L> {
         self.call(now, |resource, cx| resource.attach(cx, 0, attachment)).unwrap();
     }
 
-    /// Calls the resource's machine.
+    /// Calls the resource's state machine.
     pub fn call<T>(&mut self, now: Mono, call: impl FnOnce(&mut Resource, &mut Cx<'_>) -> T) -> T {
         call(&mut self.resource, &mut Cx { now, entropy: &mut self.random, pool: &self.pool })
     }
 
-    /// Gives the disk what the resource wants of it; what is not for the disk comes back.
+    /// Submits the resource's disk requests, and returns all other outputs.
     pub fn drain(&mut self) -> Vec<Output> {
         let mut others = Vec::new();
         while let Some(output) = self.resource.poll_output() {
@@ -229,17 +229,17 @@ impl<L: Lies> Machine<L> {
         self.channel.submit(request);
     }
 
-    /// Bytes of the disk.
+    /// The size of the disk.
     pub fn disk_bytes(&self) -> u64 {
         self.disk.geometry().size_bytes
     }
 
-    /// Those of them that are for data.
+    /// The size of the disk's data area.
     pub fn data_bytes(&self) -> u64 {
         layout(&self.disk).data_sectors_max() * 512
     }
 
-    /// Gives a disk that nobody uses more room, and moves its metadata to the end.
+    /// Enlarges a detached disk and moves its metadata to the new end.
     pub fn grow(&self, bytes: u64) {
         let superblock = recover(&self.disk);
         let old = layout(&self.disk);
@@ -248,24 +248,24 @@ impl<L: Lies> Machine<L> {
         carry_out(&self.disk, steps);
     }
 
-    /// Applies the log of a disk that nobody uses.
+    /// Applies the activity log of a detached disk.
     pub fn recover(&self) {
         recover(&self.disk);
     }
 
-    /// What a block begins with, as a read would give it now.
+    /// The first eight bytes that a read at `offset` would return now.
     pub fn shows(&self, offset: u64) -> u64 {
         let mut bytes = [0; 8];
         self.disk.visible(offset, &mut bytes);
         u64::from_le_bytes(bytes)
     }
 
-    /// When there is something to do by itself.
+    /// The next deadline of the disk or the state machine.
     pub fn next_due(&self) -> Option<Mono> {
         self.disk.next_due().into_iter().chain(self.resource.due()).min()
     }
 
-    /// Hands on what the disk has done by now. Whether there was anything.
+    /// Delivers the disk's completions up to `now`. Returns whether there were any.
     pub fn take_answers(&mut self, now: Mono) -> bool {
         self.disk.advance(now);
         if self.resource.due().is_some_and(|due| due <= now) {
@@ -297,7 +297,7 @@ impl<L: Lies> Machine<L> {
         any
     }
 
-    /// The power goes: the disk may forget what no flush covered.
+    /// Simulates a power failure, in which the disk may lose unflushed writes.
     pub fn crash(&mut self) {
         self.disk.crash(InFlight::Die);
         self.context.completions.abandon();
@@ -305,25 +305,25 @@ impl<L: Lies> Machine<L> {
         self.collector.take().into_iter().for_each(|(_, request)| request.abandon());
     }
 
-    /// What the disk reads as now.
+    /// The disk's currently visible contents.
     pub fn read(&self, offset: u64, len: u64) -> Vec<u8> {
         let mut bytes = vec![0; len as usize];
         self.disk.visible(offset, &mut bytes);
         bytes
     }
 
-    /// Changes the disk behind everybody's back.
+    /// Writes to the disk directly, bypassing the replicator.
     pub fn overwrite(&self, offset: u64, bytes: &[u8]) {
         run(&self.disk, Request::write(offset, Bufs::from_iter([Buf::copy_of(bytes)]), true));
     }
 
-    /// A buffer with that content.
+    /// A buffer that contains `bytes`.
     pub fn buffer(&self, bytes: &[u8]) -> Buf {
         Buf::copy_of(bytes)
     }
 }
 
-/// What a disk that nobody uses says of blocks: whether they may differ from the peer's.
+/// Returns a predicate for whether a detached disk's metadata marks a block as out of sync.
 pub fn marks(disk: &FaultDevice) -> impl Fn(u64) -> bool + use<> {
     let layout = layout(disk);
     let (mut block, mut bits) = (vec![0; BLOCK_BYTES as usize], vec![0; layout.bitmap_bytes as usize]);

@@ -1,4 +1,4 @@
-//! Big-endian fields of a block. What lies outside of it reads as 0, and is not written.
+//! Big-endian fields of a block. Out-of-bounds reads return 0, and out-of-bounds writes are ignored.
 
 pub(crate) fn get<const N: usize>(block: &[u8], at: usize) -> [u8; N] {
     block.get(at..).and_then(|rest| rest.first_chunk()).copied().unwrap_or([0; N])

@@ -1,4 +1,4 @@
-//! Data generations as text: four of them in hexadecimal, then seven flags, with colons between (`get-gi`, `set-gi`).
+//! Generation identifiers as text (`get-gi`, `set-gi`): four hexadecimal UUIDs and seven flags, separated by colons.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use thiserror::Error;
 
 use crate::{Flags, Superblock};
 
-/// In the order of the text.
+/// The flags, in the order in which they are printed.
 const SHOWN: [Flags; 7] = [
     Flags::CONSISTENT,
     Flags::WAS_UP_TO_DATE,
@@ -17,13 +17,13 @@ const SHOWN: [Flags; 7] = [
     Flags::CRASHED_PRIMARY,
 ];
 
-/// Why a text names no generations.
+/// Why a text is not a valid set of generation identifiers.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum GenerationError {
-    /// No hexadecimal number.
+    /// A UUID is not a hexadecimal number.
     #[error("'{0}' is not a number.")]
     Number(String),
-    /// No flag.
+    /// A flag is neither 0 nor 1.
     #[error("'{0}' is not 0 or 1.")]
     Flag(String),
 }
@@ -87,17 +87,17 @@ fn in_words(flags: Flags) -> String {
 }
 
 impl Superblock {
-    /// The same for people: what each of them means (`show-gi`).
+    /// The generation identifiers with an explanation of each (`show-gi`).
     pub fn explained(&self) -> impl fmt::Display + '_ {
         Explained(self)
     }
 
-    /// Its data generations and flags as text.
+    /// The generation identifiers and flags as one line.
     pub fn generation(&self) -> impl fmt::Display + '_ {
         Generation(self)
     }
 
-    /// The same with the generations and flags of `text`. Fields that are empty or missing stay as they are.
+    /// Returns this superblock with the generations and flags from `text`. Empty or missing fields keep their values.
     pub fn with_generation(mut self, text: &str) -> Result<Superblock, GenerationError> {
         let mut fields = text.split(':');
         let [younger, older] = &mut self.history;
@@ -121,7 +121,7 @@ impl Superblock {
 
 fn number(text: &str) -> Option<u64> {
     let digits = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")).unwrap_or(text);
-    // The standard library takes a sign, too.
+    // The standard library would also accept a sign.
     digits.starts_with(|c: char| c.is_ascii_hexdigit()).then(|| u64::from_str_radix(digits, 16).ok())?
 }
 

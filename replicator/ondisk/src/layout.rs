@@ -1,38 +1,38 @@
-//! Where things are on a device.
+//! The layout of the metadata on a device.
 
 use std::fmt;
 use std::str::FromStr;
 
 use thiserror::Error;
 
-/// What sizes and offsets are counted in on disk.
+/// The unit of on-disk sizes and offsets.
 pub const SECTOR_BYTES: u64 = 512;
-/// What a bit of the bitmap stands for, and the unit in which all metadata are read and written.
+/// The amount of data that one bitmap bit covers, and the unit of all metadata I/O.
 pub const BLOCK_BYTES: u64 = 4096;
-/// The largest device.
+/// Maximum device size.
 pub const DEVICE_BYTES_MAX: u64 = 1 << 50;
 
-/// A block of the bitmap covers so much of the device.
+/// The amount of data that one bitmap block covers.
 const BITMAP_BLOCK_COVERS: u64 = BLOCK_BYTES * 8 * BLOCK_BYTES;
-/// The place of an index.
+/// The size of one slot of indexed metadata.
 const INDEXED_BYTES: u64 = 128 << 20;
-/// No device with metadata is smaller.
+/// Minimum size of a device with metadata.
 const DEVICE_BYTES_MIN: u64 = 68 << 10;
-/// What flexible external metadata take of a larger device, sectors.
+/// The most that flexible external metadata uses of a device.
 const FLEXIBLE_SECTORS_MAX: u64 = 1 << 31;
-/// Blocks of the smallest activity log, which is also the usual one.
+/// The minimum and default number of activity log blocks.
 const LOG_BLOCKS_MIN: u32 = 8;
-/// Blocks of the largest.
+/// The maximum number of activity log blocks.
 const LOG_BLOCKS_MAX: u32 = 8192;
 
-/// Which part of a device has the metadata.
+/// The location of the metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// The end of the device whose data they are of.
+    /// At the end of the data device.
     Internal,
-    /// All of a device of their own.
+    /// On the whole of a dedicated device.
     Flexible,
-    /// One of several parts of 128 MiB of a device of their own.
+    /// In a numbered 128 MiB slot of a dedicated device.
     Indexed(u32),
 }
 
@@ -67,7 +67,7 @@ impl FromStr for Place {
     }
 }
 
-/// How the activity log lies on the disks below: transactions go round the stripes.
+/// How the activity log is striped over the underlying disks. Transactions rotate through the stripes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stripes {
     count: u32,
@@ -81,7 +81,7 @@ impl Default for Stripes {
 }
 
 impl Stripes {
-    /// `count` stripes of so many blocks of 4 KiB.
+    /// `count` stripes, each with `blocks` blocks of 4 KiB.
     pub fn new(count: u32, blocks: u32) -> Result<Stripes, LayoutError> {
         match count.checked_mul(blocks) {
             Some(all) if all < LOG_BLOCKS_MIN => Err(LayoutError::LogTooSmall),
@@ -90,17 +90,17 @@ impl Stripes {
         }
     }
 
-    /// How many there are.
+    /// The number of stripes.
     pub fn count(self) -> u32 {
         self.count
     }
 
-    /// Blocks of each.
+    /// Blocks per stripe.
     pub fn blocks(self) -> u32 {
         self.blocks
     }
 
-    /// Blocks of the log.
+    /// The total number of blocks in the log.
     pub fn log_blocks(self) -> u32 {
         self.count * self.blocks
     }
@@ -110,21 +110,21 @@ impl Stripes {
     }
 }
 
-/// Why a device cannot have metadata there.
+/// Why a metadata layout is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum LayoutError {
-    /// No place has that name.
+    /// The name of the location is unknown.
     #[error("'{0}' is no place of metadata: 'internal', 'flex-external' or the number of an index")]
     Index(String),
-    /// It has no room for them.
+    /// The device is too small.
     #[error("{bytes} bytes are too few for metadata there, which need {needed}")]
     TooSmall {
-        /// What it has.
+        /// The device's size.
         bytes: u64,
-        /// What it would need.
+        /// The required size.
         needed: u64,
     },
-    /// 8.4 knows no device of that size.
+    /// The device is larger than DRBD 8.4 supports.
     #[error("{0} bytes are too many: version 08 knows devices of up to {DEVICE_BYTES_MAX}")]
     TooLarge(u64),
     /// Less than 32 KiB of stripes.
@@ -135,27 +135,27 @@ pub enum LayoutError {
     LogTooLarge,
 }
 
-/// Where the parts of the metadata are on the device that has them, in bytes.
+/// The byte offsets of the metadata's parts on the device that holds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// Which part of the device that is.
+    /// The location of the metadata.
     pub place: Place,
-    /// How the activity log lies in its part.
+    /// The stripes of the activity log.
     pub stripes: Stripes,
-    /// The superblock, of one block.
+    /// The superblock, which is one block long.
     pub superblock: u64,
     /// The activity log.
     pub log: u64,
     /// The bitmap.
     pub bitmap: u64,
-    /// Room of the bitmap; whole blocks.
+    /// The space reserved for the bitmap, a multiple of the block size.
     pub bitmap_bytes: u64,
-    /// Sectors of all metadata, as the superblock says them.
+    /// The total size of the metadata, as recorded in the superblock.
     pub(crate) area_sectors: u32,
 }
 
 impl Layout {
-    /// The metadata of a device of that size.
+    /// Computes the layout for a device of `device_bytes`.
     pub fn new(place: Place, device_bytes: u64, stripes: Stripes) -> Result<Layout, LayoutError> {
         if device_bytes > DEVICE_BYTES_MAX {
             return Err(LayoutError::TooLarge(device_bytes));
@@ -190,7 +190,7 @@ impl Layout {
         })
     }
 
-    /// `area_sectors` from the begin of `place`, as far as the device goes.
+    /// An external layout of `area_sectors` from the start of `place`, clipped to the device.
     pub(crate) fn external(
         place: Place,
         area_sectors: u64,
@@ -215,25 +215,25 @@ impl Layout {
         })
     }
 
-    /// The largest size of replicated data, in sectors.
+    /// The maximum size of the replicated data.
     pub fn data_sectors_max(&self) -> u64 {
         let covered = (self.bitmap_bytes * 8 * BLOCK_BYTES).min(DEVICE_BYTES_MAX) / SECTOR_BYTES;
         if self.place == Place::Internal { self.bitmap / SECTOR_BYTES } else { covered }
     }
 
-    /// Where the block of a transaction of the activity log is.
+    /// The offset of an activity log transaction's block.
     pub fn log_block(&self, transaction: u32) -> u64 {
         let Stripes { count, blocks } = self.stripes;
         let turn = transaction % self.stripes.log_blocks();
         self.log + u64::from(turn % count * blocks + turn / count) * BLOCK_BYTES
     }
 
-    /// Bytes of the activity log.
+    /// The size of the activity log.
     pub fn log_bytes(&self) -> u64 {
         self.stripes.log_bytes()
     }
 
-    /// Bytes of the bitmap that stand for a device of so many sectors: whole blocks, within its room.
+    /// The size of the bitmap for a device of `sectors` sectors, rounded up to blocks and limited to the reserved space.
     pub fn bitmap_bytes_of(&self, sectors: u64) -> u64 {
         sectors
             .saturating_mul(SECTOR_BYTES)

@@ -1,22 +1,22 @@
-//! The metadata of DRBD 8.4 (version 08): superblock, activity log and bitmap, and the changes of them that drbdmeta makes.
+//! DRBD 8.4 metadata (version 08): the superblock, the activity log and the bitmap, and the changes that drbdmeta makes to them.
 //!
 //! ```text
 //!   internal:            data ... | bitmap | activity log | superblock |  (end of the device)
 //!   external:  superblock | activity log | bitmap ...
 //! ```
 //!
-//! | part | what it is |
+//! | part | contents |
 //! |---|---|
-//! | [`Layout`] | where things are on a device |
+//! | [`Layout`] | the offsets of the parts on a device |
 //! | [`Superblock`] | sizes, data generations and flags |
-//! | [`log`] | its blocks, what they say after a crash, and [`ActivityLog`], the machine of a running device |
-//! | [`bitmap`] | one bit for each block of 4 KiB that may differ from the peer's: [`Bitmap`] has pages of it in memory |
-//! | [`Metadata`] | log and bitmap of a running device together: what a write waits for |
-//! | [`change`] | creating, recovering and moving metadata as steps that may be cut off anywhere |
-//! | [`dump`] | the text of `drbdmeta dump-md` |
+//! | [`log`] | the log's block format, its replay after a crash, and [`ActivityLog`], the state machine for an attached device |
+//! | [`bitmap`] | one bit for each 4 KiB block that may differ from the peer's; [`Bitmap`] caches its pages |
+//! | [`Metadata`] | an attached device's log and bitmap combined, which a write must wait for |
+//! | [`change`] | creating, recovering and moving metadata, as steps that may be interrupted at any point |
+//! | [`dump`] | the text format of `drbdmeta dump-md` |
 //!
-//! What keeps two disks the same after a crash: a block that may differ from the peer's has its bit on the medium, or lies in an
-//! extent that the log on the medium names.
+//! One invariant lets two disks be made identical after a crash: a block that may differ from the peer's either has its bit set
+//! on stable storage, or is in an extent that the on-disk log lists.
 
 pub mod bitmap;
 mod bytes;

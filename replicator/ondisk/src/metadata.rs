@@ -1,17 +1,18 @@
-//! Log and bitmap of a running device together: what a write waits for, and what is written meanwhile.
+//! Combines the activity log and bitmap of an attached device. It decides when a write must wait, and which metadata is written
+//! meanwhile.
 //!
 //! ```text
 //!   begin ─▶ Go ────────────────────────────┐
 //!        └─▶ Wait ─▶ next_io, done ─▶ next_granted ─▶ the write ─▶ set, where the peer has it not ─▶ end
 //! ```
 //!
-//! Who drives it does all that [`Metadata::next_io`] gives, in any order and at a time, and tells each end to [`Metadata::done`].
-//! It never waits: not for the disk, and not for room. A page of the bitmap is in memory as long as the log has an extent of it, so
-//! that [`Metadata::set`] and [`Metadata::clear`] need no reads for blocks that are being written.
+//! The caller performs everything that [`Metadata::next_io`] returns, concurrently and in any order, and reports each completion
+//! to [`Metadata::done`]. No call blocks on the disk or on cache space. A bitmap page stays in memory while the log contains one
+//! of its extents, so [`Metadata::set`] and [`Metadata::clear`] need no reads for blocks that are being written.
 //!
-//! Before a device is given back, or a primary becomes secondary: [`Metadata::settle`] until [`Metadata::is_settled`], and only then
-//! a superblock that says so. A device that grows is settled as well; after [`crate::change::relocate`] its log is blank, and new
-//! `Metadata` go on.
+//! Before a detach or a demotion, call [`Metadata::settle`] until [`Metadata::is_settled`], and only then write the superblock
+//! that records the change. A device that grows is settled too. After [`crate::change::relocate`], its log is blank and a new
+//! `Metadata` takes over.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -21,30 +22,30 @@ use crate::log::{Begun, EXTENT_BLOCKS, Extents, Granted, LogError, Step, UPDATES
 use crate::superblock::Block;
 use crate::{ActivityLog, BLOCK_BYTES, Bitmap, Layout};
 
-/// Pages that cursors and the like may hold beside the log.
+/// Pages that cursors and other users may hold in addition to those of the log.
 const SPARE_PAGES: usize = 64;
 
-/// Names a read or write of metadata.
+/// Identifies a metadata read or write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct IoId(u64);
 
 /// A read or write of metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Io {
-    /// Its name.
+    /// Its ID.
     pub id: IoId,
-    /// Where on the device that has the metadata.
+    /// The offset on the device that holds the metadata.
     pub offset: u64,
-    /// What.
+    /// The operation.
     pub kind: IoKind,
 }
 
-/// See [`Io`].
+/// The operation of an [`Io`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IoKind {
-    /// So many bytes.
+    /// Read this many bytes.
     Read(u64),
-    /// A block, which is done once it is on the medium: as a forced write, or with a flush after it.
+    /// Write a block. It is complete only when it is on stable storage, through FUA or a following flush.
     Write(Box<Block>),
 }
 
@@ -59,14 +60,14 @@ enum Purpose {
 /// What a transaction waits for.
 #[derive(Debug)]
 struct Preparing {
-    /// Pages of extents that leave, with the state that has to be on the medium.
+    /// The pages of evicted extents, each with the version that must reach stable storage.
     leaving: Vec<(u32, Version)>,
-    /// Pages of those that join, of which the first `held` are held.
+    /// The pages of added extents. The first `held` of them are pinned.
     joining: Vec<u32>,
     held: usize,
 }
 
-/// See the module.
+/// The activity log and bitmap of an attached device.
 #[derive(Debug)]
 pub struct Metadata {
     layout: Layout,
@@ -80,8 +81,8 @@ pub struct Metadata {
 }
 
 impl Metadata {
-    /// Those of a device of `blocks` blocks whose log is blank. `log_extents` is DRBD's al-extents; beside the pages that these need,
-    /// `cached_pages` of the bitmap stay in memory.
+    /// Creates the state for a device of `blocks` blocks whose log is blank. `log_extents` is DRBD's al-extents. `cached_pages`
+    /// bitmap pages stay in memory in addition to those that the extents need.
     pub fn new(
         layout: Layout,
         blocks: u64,
@@ -102,57 +103,57 @@ impl Metadata {
         })
     }
 
-    /// A write to these blocks, which the caller names `id`, wants to begin.
+    /// Requests permission for the write `id` to these blocks.
     pub fn begin(&mut self, id: u64, blocks: &Range<u64>) -> Result<Begun, LogError> {
         self.log.begin(id, Extents::of(blocks))
     }
 
-    /// A write that went on has ended: its data are on the medium, and the peer has them too or [`Metadata::set`] was told.
+    /// Ends a write. Its data must be on stable storage, and either on the peer or marked with [`Metadata::set`].
     pub fn end(&mut self, blocks: &Range<u64>) {
         self.log.end(Extents::of(blocks));
     }
 
-    /// Blocks that are being written may differ from the peer's.
+    /// Marks blocks that are being written as out of sync.
     pub fn set(&mut self, blocks: Range<u64>) -> Result<u64, BitmapError> {
         self.bitmap.set(blocks)
     }
 
-    /// Blocks are the same as the peer's, on both media. Their pages are held: by a write, or by the caller.
+    /// Marks blocks as identical on both nodes' stable storage. A write or the caller must hold their pages.
     pub fn clear(&mut self, blocks: Range<u64>) -> Result<u64, BitmapError> {
         self.bitmap.clear(blocks)
     }
 
-    /// The bitmap: to go through it, to count it, to hold pages.
+    /// The bitmap, for iterating, counting and holding pages.
     pub fn bitmap(&mut self) -> &mut Bitmap {
         &mut self.bitmap
     }
 
-    /// The log, to look at.
+    /// The activity log, for inspection.
     pub fn log(&self) -> &ActivityLog {
         &self.log
     }
 
-    /// The next write that need not wait any more.
+    /// The next write whose wait has ended.
     pub fn next_granted(&mut self) -> Option<Granted> {
         self.log.next_granted()
     }
 
-    /// Has everything written that is only in memory.
+    /// Starts writing all changes that are only in memory.
     pub fn settle(&mut self) {
         self.bitmap.write_all();
     }
 
-    /// Whether no write is under way, and the medium has all that the memory has.
+    /// Whether no write is in flight and all changes are on stable storage.
     pub fn is_settled(&self) -> bool {
         !self.has_failed && self.log.is_quiet() && self.bitmap.is_clean()
     }
 
-    /// Whether metadata could not be read or written. The disk has to go: nothing may be written to it any more.
+    /// Whether metadata I/O has failed. The disk must then be detached, and nothing more may be written to it.
     pub fn has_failed(&self) -> bool {
         self.has_failed
     }
 
-    /// What is to be read or written now. To be asked after each other call, until there is nothing.
+    /// The next read or write to perform. Call this after every other call, until it returns `None`.
     pub fn next_io(&mut self) -> Option<Io> {
         if self.has_failed {
             return None;
@@ -177,7 +178,7 @@ impl Metadata {
         Some(Io { id, offset, kind })
     }
 
-    /// A read or write has ended; of a read, with its bytes. Without a result it failed, and the disk with it.
+    /// Completes a read or write. `result` holds the bytes of a read. `None` means that the I/O, and so the disk, has failed.
     pub fn done(&mut self, id: IoId, result: Option<&[u8]>) {
         let Some(purpose) = self.under_way.remove(&id) else { return };
         let Some(bytes) = result else { return self.fail() };
@@ -192,7 +193,7 @@ impl Metadata {
         }
     }
 
-    /// The disk goes as it is: whatever waits for it ends.
+    /// Abandons the disk in its current state, and fails everything that waits for it.
     pub fn fail(&mut self) {
         self.has_failed = true;
         self.log.fail();
@@ -224,7 +225,7 @@ impl Metadata {
         }
     }
 
-    /// Whether the bitmap is ready for the transaction; does what is missing as far as there is room.
+    /// Whether the bitmap is ready for the transaction. Makes progress as far as cache space allows.
     fn is_prepared(&mut self) -> bool {
         let Some(preparing) = &mut self.preparing else { return true };
         let bitmap = &mut self.bitmap;
@@ -249,7 +250,7 @@ impl Metadata {
     }
 }
 
-/// The page of the bitmap that an extent's bits are in.
+/// The bitmap page that contains an extent's bits.
 fn page_of(extent: u32) -> u32 {
     extent / (PAGE_BITS / EXTENT_BLOCKS) as u32
 }

@@ -1,4 +1,4 @@
-//! The superblock: what a node knows of its data when it starts.
+//! The superblock, which holds what a node knows about its data at startup.
 
 use std::fmt;
 
@@ -10,51 +10,51 @@ use crate::layout::{BLOCK_BYTES, Layout, LayoutError, Place, Stripes};
 /// A block of metadata.
 pub type Block = [u8; BLOCK_BYTES as usize];
 
-/// Of version 08, when no node has the device attached.
+/// The magic number of version 08 while no node has the device attached.
 const MAGIC_CLEAN: u32 = 0x8374_026b;
-/// Of version 08, while a node has it attached, or where one lost it without a word.
+/// The magic number of version 08 while the device is attached, or after an unclean shutdown.
 const MAGIC_ATTACHED: u32 = 0x8374_026c;
-/// Of version 09, which DRBD 9 uses.
+/// The magic number of version 09, which DRBD 9 uses.
 const MAGIC_09: u32 = 0x8374_026d;
 /// The data generation of a device that never had one.
 const JUST_CREATED: u64 = 4;
-/// What create-md says of the extents of the activity log; the node that attaches it has its own number.
+/// The number of activity log extents that create-md records. The node that attaches the disk uses its own setting.
 const CREATED_EXTENTS: u32 = 257;
-/// Where the name of the snapshots is. DRBD has nothing there, and writes zeroes: that it had the disk is seen, too.
+/// The offset of the snapshot ID. DRBD writes zeroes to this unused field, which also reveals that DRBD has used the disk.
 const SNAPSHOT_UUID: usize = 0x60;
 /// The offset of [`Superblock::revision`]. DRBD and older releases write zeroes there.
 const REVISION: usize = 0x68;
 /// The position of the three flag bits that hold the sector size: 0 for the disk's own, 1 to 4 for 512 to 4096 bytes.
 const SECTOR_SHIFT: u32 = 26;
 
-/// What is known of the data.
+/// The superblock's flags.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flags(pub u32);
 
 impl Flags {
-    /// The data are those of one moment.
+    /// The data is a consistent point-in-time image.
     pub const CONSISTENT: Flags = Flags(1);
     /// The node was primary.
     pub const PRIMARY: Flags = Flags(1 << 1);
-    /// It was connected.
+    /// The node was connected.
     pub const CONNECTED: Flags = Flags(1 << 2);
-    /// It was about to set all bits of the bitmap: all of them count as set.
+    /// The node was about to set all bitmap bits, so all of them count as set.
     pub const FULL_SYNC: Flags = Flags(1 << 3);
-    /// Nothing newer was known of.
+    /// No newer data was known to exist.
     pub const WAS_UP_TO_DATE: Flags = Flags(1 << 4);
     /// The peer's disk was outdated or inconsistent.
     pub const PEER_OUTDATED: Flags = Flags(1 << 5);
-    /// The node crashed as primary, and did not see its peer since.
+    /// The node crashed as primary and has not seen its peer since.
     pub const CRASHED_PRIMARY: Flags = Flags(1 << 6);
     /// The activity log has been applied to the bitmap.
     pub const LOG_CLEAN: Flags = Flags(1 << 7);
-    /// The activity log was not kept.
+    /// The activity log was disabled.
     pub const LOG_DISABLED: Flags = Flags(1 << 8);
 
-    /// An admin said that both disks have the same data, and nobody has compared them since. DRBD keeps flags that it does not know.
+    /// An administrator declared both disks identical, and they have not been compared since. DRBD preserves unknown flags.
     pub const UNCOMPARED: Flags = Flags(1 << 30);
 
-    /// A verify found blocks that differ, and nobody has copied them since. DRBD keeps flags that it does not know.
+    /// A verify found differing blocks that have not been resynced since. DRBD preserves unknown flags.
     pub const FOUND_DIFFERING: Flags = Flags(1 << 29);
 
     /// The device's sector size in bytes, if it is not that of the disk.
@@ -75,23 +75,23 @@ impl Flags {
         self.0 & flags.0 == flags.0
     }
 
-    /// The same with `flags` set or not.
+    /// Returns these flags with `flags` set or cleared.
     #[must_use]
     pub fn with(self, flags: Flags, set: bool) -> Flags {
         Flags(if set { self.0 | flags.0 } else { self.0 & !flags.0 })
     }
 }
 
-/// What a disk is worth as far as its metadata know.
+/// A disk's state according to its metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskState {
-    /// Parts of several moments.
+    /// The data is not a point-in-time image.
     Inconsistent,
-    /// Of one moment, and there are newer ones.
+    /// The data is consistent, but newer data exists.
     Outdated,
-    /// Of one moment; the peer may have newer ones.
+    /// The data is consistent, but the peer may have newer data.
     Consistent,
-    /// Nobody has newer ones.
+    /// No newer data exists.
     UpToDate,
 }
 
@@ -101,37 +101,37 @@ impl fmt::Display for DiskState {
     }
 }
 
-/// See the module. Where the other metadata are is said by the [`Layout`].
+/// The decoded superblock. The [`Layout`] has the offsets of the other metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Superblock {
-    /// The size that both nodes agreed on last, in sectors; 0 before that.
+    /// The size that both nodes last agreed on, or 0 if they never have.
     pub size_sectors: u64,
-    /// The present data generation.
+    /// The current data generation.
     pub current: u64,
-    /// The generation that the bitmap counts from; 0 where it counts nothing.
+    /// The generation to which the bitmap is relative, or 0 if it tracks no changes.
     pub bitmap: u64,
-    /// Former generations, the younger one first.
+    /// Former generations, newest first.
     pub history: [u64; 2],
-    /// Names the device.
+    /// The device's UUID.
     pub device_uuid: u64,
-    /// What is known of the data.
+    /// The flags.
     pub flags: Flags,
-    /// A node has it attached, or lost it without a word.
+    /// The device is attached, or was not detached cleanly.
     pub is_attached: bool,
-    /// Extents that the activity log can name.
+    /// The number of extents in the activity log.
     pub log_extents: u32,
-    /// The largest request that the peer takes, bytes; 0 where that is unknown.
+    /// The largest request that the peer accepts, or 0 if unknown.
     pub peer_request_bytes: u32,
-    /// Names the snapshots for which everything that is overwritten is copied first; 0: there are none.
+    /// The ID of the snapshots to which data is copied before it is overwritten, or 0 if there are none.
     pub snapshot_uuid: u64,
-    /// Grows with each write by the replicator, which detects a rollback of the disk by it; 0 if unknown.
+    /// Increases with each superblock write, so that the replicator can detect a rollback of the disk. 0 if unknown.
     pub revision: u64,
 }
 
-/// Why a block is no superblock.
+/// Why a block is not a valid superblock.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SuperblockError {
-    /// It has another magic number.
+    /// The magic number is wrong.
     #[error("no metadata of version 08: the magic number is {0:#010x}")]
     Magic(u32),
     /// DRBD 9 wrote it.
@@ -140,28 +140,28 @@ pub enum SuperblockError {
          create-md`, or replace them with `drbdadm create-md`"
     )]
     Version09,
-    /// A bit stands for another number of bytes.
+    /// The bitmap has an unsupported granularity.
     #[error("a bit stands for {0} bytes; version 08 has 4096")]
     BytesPerBit(u32),
-    /// What it says of places is not where they would be.
+    /// A recorded size or offset does not match the layout.
     #[error(
         "{what} is {found}, expected {expected}: these metadata were made for another device size or place"
     )]
     Misplaced {
-        /// Which field.
+        /// The field's name.
         what: &'static str,
-        /// What it says.
+        /// The recorded value.
         found: i64,
-        /// What would be right.
+        /// The expected value.
         expected: i64,
     },
-    /// The device or the log has no possible size.
+    /// The size of the device or the log is invalid.
     #[error(transparent)]
     Layout(#[from] LayoutError),
 }
 
 impl Default for Superblock {
-    /// That of a new device.
+    /// The superblock of a new device.
     fn default() -> Superblock {
         Superblock {
             size_sectors: 0,
@@ -180,7 +180,7 @@ impl Default for Superblock {
 }
 
 impl Superblock {
-    /// Reads the one at `place` of a device of that size, and where the rest is.
+    /// Decodes the superblock at `place` on a device of `device_bytes`, and computes the layout.
     pub fn decode(
         block: &[u8],
         place: Place,
@@ -213,7 +213,7 @@ impl Superblock {
         Ok((superblock, layout))
     }
 
-    /// The block that says this, and where the rest is.
+    /// Encodes this superblock together with its layout.
     pub fn encode(&self, layout: &Layout) -> Block {
         let mut block = [0; BLOCK_BYTES as usize];
         put(&mut block, 0x00, &self.size_sectors.to_be_bytes());
@@ -244,12 +244,12 @@ impl Superblock {
         block
     }
 
-    /// The activity log has to be applied to the bitmap before anybody uses the device.
+    /// Whether the activity log must be applied to the bitmap before the device is used.
     pub fn needs_recovery(&self) -> bool {
         self.is_attached || !self.flags.has(Flags::LOG_CLEAN)
     }
 
-    /// The same for a disk that had `before`: its snapshots continue, and its data keep their sector size.
+    /// Carries over the snapshot ID and the data's sector size from the disk's previous superblock, `before`.
     #[must_use]
     pub fn of_same_disk(mut self, before: Option<Superblock>) -> Superblock {
         if let (None, Some(bytes)) =
@@ -265,7 +265,7 @@ impl Superblock {
         }
     }
 
-    /// What the disk is worth by itself.
+    /// The disk's state without any information from the peer.
     pub fn disk_state(&self) -> DiskState {
         match (self.flags.has(Flags::CONSISTENT), self.flags.has(Flags::WAS_UP_TO_DATE)) {
             (false, _) => DiskState::Inconsistent,
@@ -276,7 +276,7 @@ impl Superblock {
     }
 }
 
-/// Where log and bitmap are from the superblock, in sectors.
+/// The offsets of the log and the bitmap relative to the superblock, in sectors.
 fn offsets(layout: &Layout) -> (i32, i32) {
     let from = |at: u64| (at.cast_signed() - layout.superblock.cast_signed()) / 512;
     let short = |sectors: i64| i32::try_from(sectors).unwrap_or_default();
@@ -284,7 +284,7 @@ fn offsets(layout: &Layout) -> (i32, i32) {
 }
 
 fn layout(block: &[u8], place: Place, device_bytes: u64) -> Result<Layout, SuperblockError> {
-    // 8.3 did not write them.
+    // DRBD 8.3 did not write the stripes.
     let stripes = match (u32_at(block, 0x58), u32_at(block, 0x5c)) {
         (0, 0) => Stripes::default(),
         (count, blocks) => Stripes::new(count, blocks)?,
@@ -292,7 +292,7 @@ fn layout(block: &[u8], place: Place, device_bytes: u64) -> Result<Layout, Super
     let area = u32_at(block, 0x40);
     let layout = match place {
         Place::Internal => Layout::new(place, device_bytes, stripes)?,
-        // They stay as they were made: the device may have grown since, or have got an index.
+        // External metadata keeps its original size, although the device may have grown or been given an index since.
         _ => Layout::external(place, area.into(), device_bytes, stripes)?,
     };
     let (log, bitmap) = offsets(&layout);
@@ -313,7 +313,7 @@ fn layout(block: &[u8], place: Place, device_bytes: u64) -> Result<Layout, Super
 mod tests {
     use super::*;
 
-    /// A primary that was killed, as DRBD 8.4.11 left its disk of 16 MiB.
+    /// The superblock that DRBD 8.4.11 left on the 16 MiB disk of a primary that was killed.
     const CRASHED: [u32; 24] = [
         0,
         0x7fb0,

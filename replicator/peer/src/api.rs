@@ -1,4 +1,4 @@
-//! What passes between a replicated device and the engine that drives it.
+//! The interface between the replication state machine and the engine that drives it.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -13,58 +13,59 @@ use crate::decide::{Decision, Policies, Refusal};
 use crate::epochs::Ordering;
 use crate::state::Rules;
 
-/// What every call gets from outside.
+/// The context that every call receives.
 pub struct Cx<'a> {
-    /// Now.
+    /// The current time.
     pub now: Mono,
-    /// Where new generations come from.
+    /// The source of new generation UUIDs.
     pub entropy: &'a mut dyn Entropy,
-    /// Buffers of the thread.
+    /// The thread's buffer pool.
     pub pool: &'a Pool,
 }
 
-/// How a volume behaves.
+/// A volume's configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VolumeConfig {
     /// Its number in its resource.
     pub number: u16,
-    /// What is asked of its states.
+    /// The rules for its state changes.
     pub rules: Rules,
-    /// When writes of the peer may begin.
+    /// When the peer's writes may start.
     pub ordering: Ordering,
-    /// size: how many sectors of the disk are used; 0: all.
+    /// The option `size`: how many sectors of the disk are used, or 0 for all.
     pub size_sectors: u64,
     /// al-extents.
     pub log_extents: u16,
-    /// Pages of the bitmap that stay in memory beside those in use.
+    /// Bitmap pages that are cached in addition to those in use.
     pub cached_pages: usize,
-    /// The most that a resync to this node copies in a second.
+    /// The maximum rate of a resync to this node.
     pub resync_bytes_per_second: Option<u64>,
-    /// Bytes that a resync or a verify has under way at most.
+    /// The maximum amount that a resync or verify has in flight.
     pub resync_window_bytes: u64,
-    /// What a resync or a verify copies or compares in a second while others use the device, if need be at their cost; `None`: it does not
-    /// spare them.
+    /// The rate that a resync or verify maintains during application I/O, at the applications' expense if necessary. With `None`,
+    /// it does not yield to them at all.
     pub resync_least_bytes_per_second: Option<u64>,
     /// A resync waits for [`crate::Resource::resync_may_begin`] after [`Event::BeforeResync`].
     pub asks_before_resync: bool,
     /// use-rle: bitmaps are sent as run lengths.
     pub compress_bitmap: bool,
-    /// A resync compares digests only where a primary crashed.
+    /// A resync compares digests only after a primary has crashed.
     pub csums_after_crash_only: bool,
-    /// Bytes on their way to the peer whose users have their answers already (protocol A); beyond that, users wait for the link.
+    /// The limit for writes that have completed but are still in transit to the peer (protocol A). Beyond it, writes wait for the
+    /// link.
     pub sent_bytes_max: u64,
-    /// What is done about a link that takes less than users write; `None`: they wait for it.
+    /// The policy if writes arrive faster than the link can carry them. With `None`, they wait.
     pub congestion: Option<Congestion>,
 }
 
 /// on-congestion, other than `block`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Congestion {
-    /// Bytes under way to the peer from which on the link is congested; 0: they do not count.
+    /// The link is congested once this many bytes are in transit to the peer. 0 disables the check.
     pub bytes: u64,
-    /// The same of extents of the activity log that are in use.
+    /// The link is congested once this many activity log extents are in use.
     pub extents: usize,
-    /// The connection ends, in place of noting what is written.
+    /// Disconnect instead of marking writes in the bitmap.
     pub disconnects: bool,
 }
 
@@ -92,118 +93,119 @@ impl Default for VolumeConfig {
 /// A disk whose activity log was applied to its bitmap.
 #[derive(Clone, Copy, Debug)]
 pub struct Attachment {
-    /// Where its metadata are.
+    /// The layout of its metadata.
     pub layout: Layout,
-    /// What they say.
+    /// Its superblock.
     pub superblock: Superblock,
-    /// Sectors that it has for data.
+    /// The size of its data area.
     pub data_sectors: u64,
     /// The disk's sizes, metadata included.
     pub geometry: Geometry,
-    /// What it answered may be gone with the power until a flush.
+    /// Completed writes can be lost in a power failure until they are flushed.
     pub volatile_cache: bool,
-    /// It can discard.
+    /// The disk supports discard.
     pub discards: bool,
 }
 
-/// What both sides of a connection agreed on.
+/// The negotiated parameters of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Agreement {
-    /// The packets.
+    /// The packet format.
     pub dialect: Dialect,
-    /// This side decides between writes that meet.
+    /// This node resolves conflicts between concurrent writes.
     pub decides: bool,
-    /// When a write counts as done.
+    /// When a write completes.
     pub protocol: Protocol,
     /// Both nodes may be primary.
     pub two_primaries: bool,
-    /// After a split brain.
+    /// The split-brain policies.
     pub policies: Policies,
-    /// This side's data may go.
+    /// This node's data may be discarded.
     pub discard_my_data: bool,
-    /// Both only say what would become of their data.
+    /// A dry run: both nodes only report what would happen to their data.
     pub tentative: bool,
-    /// csums-alg: a resync copies only blocks with another digest.
+    /// csums-alg: a resync copies only blocks whose digests differ.
     pub csums: Option<Algorithm>,
     /// verify-alg.
     pub verify: Option<Algorithm>,
 }
 
-/// Requests that are under way.
+/// Counts of requests in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pending {
-    /// Of the node's users.
+    /// Application requests.
     pub users: u64,
-    /// That the peer has to answer.
+    /// Requests that the peer has yet to acknowledge.
     pub peer: u64,
-    /// That the peer waits for.
+    /// Requests from the peer that this node has yet to acknowledge.
     pub for_peer: u64,
 }
 
-/// Names a request to a disk.
+/// Identifies a disk request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DiskToken(pub(crate) u64);
 
-/// What the engine is to do.
+/// An action for the engine to perform.
 #[derive(Debug)]
 pub enum Output {
-    /// Give a request to the volume's disk; [`crate::Resource::disk_done`] follows.
+    /// Submit a request to the volume's disk, then call [`crate::Resource::disk_done`].
     Disk {
-        /// Whose.
+        /// The volume number.
         volume: u16,
-        /// Its name.
+        /// The token to pass back.
         token: DiskToken,
-        /// It.
+        /// The request.
         request: Request,
     },
-    /// Read or write metadata; [`crate::Resource::metadata_done`] follows.
+    /// Read or write metadata, then call [`crate::Resource::metadata_done`].
     Metadata {
-        /// Whose.
+        /// The volume number.
         volume: u16,
-        /// What.
+        /// The operation.
         io: Io,
     },
-    /// Have a superblock on the medium; [`crate::Resource::superblock_saved`] follows. The next one comes after that.
+    /// Write a superblock to stable storage, then call [`crate::Resource::superblock_saved`]. The next superblock follows only
+    /// after that.
     Superblock {
-        /// Whose.
+        /// The volume number.
         volume: u16,
-        /// Comes back.
+        /// The number to pass back.
         number: u64,
-        /// It.
+        /// The superblock.
         superblock: Box<Superblock>,
     },
-    /// Send that on the data socket.
+    /// Send a packet on the data socket.
     Data {
-        /// Of which volume.
+        /// The volume number.
         volume: u16,
-        /// What.
+        /// The packet.
         packet: DataPacket,
-        /// What follows it.
+        /// Its payload.
         payload: Bufs,
     },
-    /// Send that on the meta socket.
+    /// Send a packet on the meta socket.
     Meta {
-        /// Of which volume.
+        /// The volume number.
         volume: u16,
-        /// What.
+        /// The packet.
         packet: MetaPacket,
     },
-    /// Give a request back to its user.
+    /// Complete an application request.
     Finish {
-        /// Of which volume.
+        /// The volume number.
         volume: u16,
-        /// It.
+        /// The request.
         request: Request,
-        /// How it went.
+        /// Its result.
         result: Result<(), IoError>,
     },
-    /// Close both connections.
+    /// Close both sockets.
     HangUp(HangUp),
-    /// Something to tell people and handlers.
+    /// An event for the log and for handlers.
     Event {
-        /// Of which volume.
+        /// The volume number.
         volume: u16,
-        /// What.
+        /// The event.
         event: Event,
     },
 }
@@ -211,102 +213,102 @@ pub enum Output {
 /// Why a connection ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HangUp {
-    /// Data cannot be brought together: there is no sense in another try.
+    /// The data cannot be reconciled. Retrying is pointless.
     Refused(Refusal),
-    /// The peer said what it may not say; another try may go better.
+    /// The peer violated the protocol. A retry may succeed.
     Broken(String),
-    /// Both nodes are primary, and that is not allowed: there is no sense in another try.
+    /// Both nodes are primary, which is not allowed. Retrying is pointless.
     TwoPrimaries,
-    /// The peer's disk is smaller than the device, or its sectors are too large: there is no sense in another try.
+    /// The peer's disk is smaller than the device, or its sectors are too large. Retrying is pointless.
     TooSmall(String),
-    /// Users write more than the link takes, and the connection is not to hold them up.
+    /// The link is congested, and the policy is to disconnect instead of delaying writes.
     Congested,
-    /// Somebody asked for it.
+    /// A disconnect was requested.
     Asked,
-    /// It was only to show what it would come to.
+    /// The connection was a dry run.
     Tentative,
 }
 
-/// What happened.
+/// An event of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// The state changed.
     State {
-        /// From this.
+        /// The previous state.
         old: State,
-        /// To that.
+        /// The new state.
         new: State,
     },
-    /// Both nodes met, and decided this.
+    /// The handshake reached this decision about the data.
     Met(Box<Decision>),
-    /// The same, where nothing is done about it.
+    /// A dry run reached this decision, which is not acted on.
     WouldMeet(Box<Decision>),
-    /// The peer was lost, and is to be kept from going on: [`crate::Resource::peer_is_harmless`] follows. Requests wait until then, if
-    /// they are to.
+    /// The peer was lost and must be fenced. Call [`crate::Resource::peer_is_harmless`] afterwards. I/O waits until then if the
+    /// fencing policy requires it.
     FencePeer,
-    /// What an admin asked for was answered.
+    /// The result of an administrative action.
     Answered(Result<(), StateAnswer>),
-    /// The peer was told that the connection ends, or refuses to be left.
+    /// The peer has accepted or refused a graceful disconnect.
     Parted(Result<(), StateAnswer>),
-    /// The peer is a primary that leaves for a moment: its daemon starts anew, or its disk grows.
+    /// The peer is a primary that is leaving briefly, because its daemon restarts or its disk grows.
     PeerReturns,
-    /// A node that was to be primary again is that, or another one took over.
+    /// A returning primary has regained its role, or the peer has taken over.
     Returned {
-        /// It is primary.
+        /// This node is primary.
         as_primary: bool,
     },
-    /// The device is larger now.
+    /// The device has grown.
     Grew {
-        /// Its sectors.
+        /// Its new size.
         sectors: u64,
     },
     /// The peer's disk is larger than this node's.
     PeerGrew,
-    /// The peer was told how much of the disks is used.
+    /// A limit on the used size of the disks was set on the peer.
     Limited {
-        /// Sectors; 0: all.
+        /// The limit, or 0 for none.
         sectors: u64,
     },
-    /// A resync could begin.
+    /// A resync is ready to start.
     BeforeResync,
-    /// A resync begins with so many blocks.
+    /// A resync has started.
     ResyncBegins {
         /// Blocks to copy.
         blocks: u64,
     },
-    /// It is over.
+    /// The resync has finished.
     ResyncEnds {
-        /// The data came to this node.
+        /// This node was the resync target.
         as_target: bool,
     },
-    /// The source could not read everything: the target's disk is not whole.
+    /// The source could not read all blocks, so the target's disk is still inconsistent.
     ResyncFails {
-        /// Blocks that are missing.
+        /// The number of missing blocks.
         blocks: u64,
-        /// When they are tried again; none: the resync is over.
+        /// The delay before they are retried, or `None` if the resync has ended.
         again: Option<Duration>,
     },
     /// A verify found that sectors differ.
     Differs {
-        /// Which.
+        /// The differing sectors.
         sectors: Range<u64>,
     },
-    /// Both disks count as equal from now on, since an admin says so: nobody compared them.
+    /// An administrator declared both disks identical, without a comparison.
     TakenAsEqual,
-    /// A verify is over.
+    /// A verify has finished.
     VerifyEnds {
         /// Blocks that differ.
         differing: u64,
     },
-    /// A verify ended with the connection.
+    /// A verify was aborted because the connection ended.
     VerifyStops {
         /// Blocks that were not compared.
         unverified: u64,
     },
-    /// The disk could not read or write some data, and is used on: nobody else has them.
+    /// The disk had an I/O error but stays attached, because no other copy of the data is available.
     DiskErrs,
-    /// The disk failed, and is not used any more.
+    /// The disk failed and is no longer used.
     DiskFailed,
-    /// Everything that was only in memory is on the disk, which is not used any more.
+    /// The disk is no longer used, and all in-memory state has been written to it.
     Detached,
 }

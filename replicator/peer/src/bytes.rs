@@ -1,9 +1,9 @@
-//! Copies between buffers that are cut differently.
+//! Copies between buffer lists with different boundaries.
 
 use block::{Bufs, Pool};
 use replicator_wire::{Algorithm, Digest};
 
-/// A copy of `len` bytes that begin `offset` bytes after the begin of `from`.
+/// Copies `len` bytes from `from`, starting at `offset`.
 pub(crate) fn copy(pool: &Pool, from: &Bufs, offset: u64, len: u64) -> Bufs {
     let mut out = pool.get(len as usize);
     let mut at = 0;
@@ -19,7 +19,7 @@ pub(crate) fn copy(pool: &Pool, from: &Bufs, offset: u64, len: u64) -> Bufs {
     Bufs::from_iter([out])
 }
 
-/// Puts `from` into `to`, `offset` bytes after its begin.
+/// Copies `from` into `to` at `offset`.
 pub(crate) fn put(to: &mut Bufs, offset: u64, from: &Bufs) {
     let mut skip = offset as usize;
     let mut source = from.iter().flat_map(|buf| buf.iter().copied());
@@ -42,11 +42,11 @@ pub(crate) fn is_zero(bufs: &Bufs) -> bool {
 }
 
 pub(crate) fn is_zeroes(bytes: &[u8]) -> bool {
-    // Whole pieces are looked at without a branch for each byte.
+    // Fold whole chunks to avoid a branch per byte.
     bytes.chunks(256).all(|piece| piece.iter().fold(0, |all, byte| all | byte) == 0)
 }
 
-/// The digest of all of them.
+/// The digest of all buffers together.
 pub(crate) fn digest(algorithm: Algorithm, bufs: &Bufs) -> Digest {
     let mut hasher = algorithm.hasher();
     bufs.iter().for_each(|buf| hasher.update(buf));

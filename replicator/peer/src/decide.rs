@@ -1,37 +1,37 @@
-//! What two nodes do about their data when they meet: nothing, a resync in one direction, or nothing at all until somebody says
-//! whose data count.
+//! Decides what two nodes do about their data when they connect: nothing, a resync in one direction, or refusing the connection
+//! until someone chooses whose data survives.
 //!
-//! Both sides decide for themselves, from what each knows of both, and come to one result; a property test holds that.
+//! Each node decides independently from what it knows about both. A property test checks that they reach the same result.
 
 use replicator_wire::{AfterSb0pri, AfterSb1pri, AfterSb2pri, DiskState};
 
 use crate::generation::{Comparison, Relation, Rulebook, Side, compare};
 
-/// What each side of a connection says of one volume.
+/// What one node reports about a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Party {
-    /// Its generations and what goes with them.
+    /// Its generations and related flags.
     pub side: Side,
-    /// Its disk, as it is without the peer.
+    /// Its disk state, independent of the peer.
     pub disk: DiskState,
-    /// An admin said that its data may go.
+    /// An administrator allowed its data to be discarded.
     pub discard: bool,
-    /// The disk has just been attached: the node's users have the peer's data.
+    /// The disk has just been attached, so the node's applications have been using the peer's data.
     pub joins: bool,
 }
 
-/// What both sides agreed to do after a split brain, in this node's words.
+/// The agreed split-brain policies, from this node's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policies {
     /// With no primary.
     pub no_primary: AfterSb0pri,
-    /// With one.
+    /// With one primary.
     pub one_primary: AfterSb1pri,
-    /// With two.
+    /// With two primaries.
     pub two_primaries: AfterSb2pri,
-    /// They count for data that went apart long ago, too.
+    /// The policies also apply to data that diverged long ago.
     pub always: bool,
-    /// A primary may lose the data that it works with.
+    /// A primary may lose the data that it is using.
     pub violently: bool,
     /// How generations are compared.
     pub rules: Rulebook,
@@ -50,7 +50,7 @@ impl Default for Policies {
     }
 }
 
-/// The way that data go.
+/// The direction of a resync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Direction {
     /// From this node to the peer.
@@ -60,7 +60,7 @@ pub enum Direction {
 }
 
 impl Direction {
-    /// What the peer calls it.
+    /// The direction from the peer's point of view.
     #[must_use]
     pub const fn mirrored(self) -> Direction {
         match self {
@@ -70,22 +70,22 @@ impl Direction {
     }
 }
 
-/// Why a connection cannot be.
+/// Why a connection is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Refusal {
-    /// See [`Relation::Unrelated`].
+    /// The nodes never had the same data: [`Relation::Unrelated`].
     #[error("Unrelated data, aborting!")]
     Unrelated,
-    /// Both went on alone, and no policy says whose data count.
+    /// Both nodes continued alone, and no policy chooses whose data survives.
     #[error("Split-Brain detected but unresolved, dropping connection!")]
     SplitBrain,
-    /// The older data are a primary's.
+    /// This node is primary but has the older data.
     #[error("I shall become SyncTarget, but I am primary!")]
     PrimaryWouldLose,
-    /// The same, seen by the peer.
+    /// The peer is primary but has the older data.
     #[error("the peer would become SyncTarget, but it is primary")]
     PeerWouldLose,
-    /// The newer generation has no whole data, and the older one is no better.
+    /// The newer generation's data is inconsistent, and so is the older one's.
     #[error("I shall become SyncSource, but I am inconsistent!")]
     NoSource,
 }
@@ -99,33 +99,33 @@ pub enum Verdict {
     Resync {
         /// Its direction.
         direction: Direction,
-        /// Of everything; else of what the bitmaps have.
+        /// Copy everything, instead of only the blocks marked in the bitmaps.
         full: bool,
     },
 }
 
-/// A verdict with what led to it.
+/// A verdict and its reasons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Decision {
-    /// What the generations alone said.
+    /// The result of comparing only the generations.
     pub comparison: Comparison,
-    /// What is done.
+    /// The resulting action.
     pub verdict: Result<Verdict, Refusal>,
-    /// It was a split brain, and this solved it.
+    /// What resolved the split brain, if there was one.
     pub solved: Option<Solved>,
 }
 
-/// What solved a split brain.
+/// What resolved a split brain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Solved {
     /// The configured policy.
     Automatically,
-    /// An admin's word.
+    /// An administrator's choice.
     Manually,
 }
 
 impl Decision {
-    /// Whether data go that only this node has: both went on alone, and the peer's count.
+    /// Whether data that only this node has is discarded, because the nodes diverged and the peer's data wins.
     pub fn discards_own(&self) -> bool {
         matches!(self.comparison.relation, Relation::Split | Relation::SplitLongAgo)
             && matches!(self.verdict, Ok(Verdict::Resync { direction: Direction::Target, .. }))
@@ -175,7 +175,7 @@ pub fn decide(own: &Party, peer: &Party, policies: &Policies) -> Decision {
         let idle = &source.side;
         let wrote_nothing = idle.uuids.bits_set == 0 && !idle.primary && !idle.crashed;
         if policies.rules != Rulebook::Drbd && matches!(comparison.rule, 50 | 70) && wrote_nothing {
-            // It expected to go on alone, and did not. Its data are those that the primary works with.
+            // The secondary started a new generation but wrote nothing, so it can follow the primary's data.
             return done(resync(direction.mirrored(), false), solved);
         }
         let refusal = match direction {
@@ -187,7 +187,7 @@ pub fn decide(own: &Party, peer: &Party, policies: &Policies) -> Decision {
     done(resync(direction, full), solved)
 }
 
-/// Where one disk has whole data and the other one has not, generations do not matter.
+/// If only one disk is consistent, it is the source regardless of the generations.
 fn by_disks(own: DiskState, peer: DiskState) -> Option<Direction> {
     match (own > DiskState::Inconsistent, peer > DiskState::Inconsistent) {
         (true, false) if peer == DiskState::Inconsistent => Some(Direction::Source),
@@ -196,8 +196,8 @@ fn by_disks(own: DiskState, peer: DiskState) -> Option<Direction> {
     }
 }
 
-/// The same generation on both, and a disk that failed, or went, while the other one was written to. (One that is old without a crash may only
-/// not have heard of the end of its resync.)
+/// Handles equal generations if one disk failed or was detached while the other was written to. A disk that is outdated without a
+/// crash does not count, because it may only have missed the end of its resync.
 fn by_age(own: &Party, peer: &Party, comparison: &Comparison, policies: &Policies) -> Option<Direction> {
     let knows_why = matches!(policies.rules, Rulebook::Plinth { knows_why: true, .. });
     if !knows_why || !matches!(comparison.rule, 40 | 41) || comparison.relation == Relation::Equal {
@@ -222,14 +222,14 @@ const fn is_full(relation: Relation) -> bool {
     }
 }
 
-/// Whose data count after a split brain, by the policies. `None`: nobody's.
+/// Applies the split-brain policies. Returns `None` if they choose no winner.
 fn arbitrate(own: &Party, peer: &Party, policies: &Policies) -> Option<Direction> {
     let by_zero = || without_primary(own, peer, policies.no_primary);
     match (own.side.primary, peer.side.primary) {
         (false, false) => by_zero(),
         (true, true) => match policies.two_primaries {
             AfterSb2pri::Disconnect => None,
-            // A primary gives its role up for this, or the connection is refused below.
+            // A primary must demote for this, or the connection is refused later.
             AfterSb2pri::CallPriLostAfterSb | AfterSb2pri::ViolentlyAs0p => by_zero(),
         },
         (primary, _) => {
@@ -247,14 +247,14 @@ fn arbitrate(own: &Party, peer: &Party, policies: &Policies) -> Option<Direction
 fn without_primary(own: &Party, peer: &Party, policy: AfterSb0pri) -> Option<Direction> {
     use Direction::{Source, Target};
     let (a, b) = (&own.side.uuids, &peer.side.uuids);
-    // Nothing tells them apart: who decides gives its data up, as in DRBD.
+    // On a tie, the deciding node discards its data, as in DRBD.
     let toss = || if own.side.decides { Target } else { Source };
     let fewer = || match a.bits_set.cmp(&b.bits_set) {
         std::cmp::Ordering::Less => Target,
         std::cmp::Ordering::Greater => Source,
         std::cmp::Ordering::Equal => toss(),
     };
-    // The side that was a primary first, when the two lost each other, has the mark in its bitmap's generation.
+    // The node that was already primary when the connection was lost has the role bit set in its bitmap UUID.
     let was_primary = (a.bitmap.is_primarys(), b.bitmap.is_primarys());
     let nothing = || match (a.bits_set, b.bits_set) {
         (0, 0) => Some(toss()),
@@ -301,7 +301,7 @@ mod tests {
         Policies { no_primary: policies.no_primary.mirrored(), ..*policies }
     }
 
-    /// What both sides decide, which has to be one thing.
+    /// Decides on both sides and checks that they agree.
     fn both(a: Party, b: Party, policies: &Policies) -> Result<Verdict, Refusal> {
         let a = Party { side: Side { decides: true, ..a.side }, ..a };
         let here = decide(&a, &b, policies).verdict;
@@ -335,7 +335,7 @@ mod tests {
         assert!(both(Party { discard: true, ..a }, Party { discard: true, ..b }, &none).is_err());
         let loser = Party { discard: true, ..b };
         assert!(decide(&loser, &a, &none).discards_own() && !decide(&a, &loser, &none).discards_own());
-        // Invalidated by hand, and a node that only missed something.
+        // A manually invalidated disk, and a node that merely missed some writes.
         let invalid = Party { disk: DiskState::Inconsistent, ..b };
         assert!(decide(&invalid, &a, &none).discards_own());
         assert!(!decide(&party(0x1000, 0, 0), &party(0x3000, 0x1000, 3), &none).discards_own());
@@ -362,11 +362,11 @@ mod tests {
         let old = |disk| Party { side: Side { crashed: true, primary: true, ..a.side }, disk, ..a };
         assert_eq!(both(old(DiskState::Outdated), b, &plinth), resync(TARGET));
         assert_eq!(both(old(DiskState::UpToDate), b, &plinth), resync(SOURCE));
-        // It outlived the other one, and has all that was answered.
+        // The survivor of the crash has every completed write.
         let alive = Party { disk: DiskState::Outdated, ..b };
         let crashed = Party { side: Side { crashed: true, ..a.side }, ..a };
         assert_eq!(both(crashed, alive, &plinth), resync(TARGET));
-        // The release before does not know that.
+        // The previous release lacks this rule.
         let rules = Rulebook::Plinth { survivor_has_all: true, knows_why: false };
         assert_eq!(both(old(DiskState::Outdated), b, &Policies { rules, ..plinth }), resync(SOURCE));
     }
@@ -385,10 +385,10 @@ mod tests {
         let violently = one(AfterSb1pri::ViolentlyAs0p);
         assert_eq!(both(a, b, &violently), Err(Refusal::PrimaryWouldLose));
         assert_eq!(both(a, b, &Policies { violently: true, ..violently }), resync(TARGET));
-        // Older data of a primary: the case of two that were never split.
+        // A primary with older data, without a split brain.
         let newer = party(0x2000, 0x1000, 9);
         assert_eq!(both(a, newer, &Policies::default()), Err(Refusal::PrimaryWouldLose));
-        // Its users do not work with them: that disk was not there.
+        // The primary's applications are not using that data, because the disk was detached.
         assert_eq!(both(Party { joins: true, ..a }, newer, &Policies::default()), resync(TARGET));
     }
 
@@ -434,7 +434,7 @@ mod tests {
                 rules: if policies.5 { PLINTH } else { Rulebook::Drbd },
             };
             let verdict = both(a, b, &policies);
-            // Nobody copies from a disk that is not whole, and a split brain needs a word to end.
+            // The source is never inconsistent, and a split brain needs an explicit decision.
             if let Ok(Verdict::Resync { direction, .. }) = verdict {
                 let source = if direction == Direction::Source { a } else { b };
                 prop_assert!(source.disk > DiskState::Inconsistent);

@@ -1,14 +1,14 @@
-//! Epochs: sets of writes whose order among each other does not matter, since nobody heard of the end of one before the last began.
+//! Write epochs. The order of writes within an epoch does not matter, because none of them completed before the last one started.
 //!
-//! They belong to the connection, and number the writes of all volumes together. The sender closes one with a barrier once a write of
-//! it was answered to its user; the receiver answers the barrier once all of its writes are durable. Until then the sender remembers
-//! what it sent: if the peer is lost, it may have lost that, too.
+//! Epochs belong to the connection and span all volumes. The sender closes an epoch with a barrier as soon as one of its writes
+//! has completed to the application. The receiver acknowledges the barrier once all the epoch's writes are durable. Until then
+//! the sender remembers what it sent, because a peer that fails may lose those writes.
 
 use std::collections::VecDeque;
 
 use replicator_wire::packet::{BarrierAck, BarrierId};
 
-/// An epoch, counted from the begin of the connection.
+/// An epoch number, counted from the start of the connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Epoch(u64);
 
@@ -18,7 +18,7 @@ impl Epoch {
     }
 }
 
-/// An answer to a barrier that was not sent, or that counts other writes.
+/// A barrier acknowledgement that matches no barrier, or has the wrong write count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("BARRIER_ACK {barrier:?} for {writes} writes; {expected}")]
 pub struct BadAck {
@@ -47,26 +47,28 @@ impl std::fmt::Display for Expected {
 struct Outgoing {
     writes: u32,
     bytes: u64,
-    /// Writes of it were refused, and the peer is a module that answers no such epoch, whatever else it has.
+    /// Some of its writes were refused, and the peer is a kernel module, which never acknowledges such an epoch even if it has
+    /// other writes.
     is_mute: bool,
 }
 
-/// What this node sent.
+/// The epochs that this node has sent.
 ///
-/// Where the peer stays mute, a question on the data socket does as well: it reads that after it flushed for all barriers before.
+/// If the peer does not acknowledge an epoch, a probe request on the data socket serves instead. The peer reads the probe only
+/// after it has flushed for all earlier barriers.
 #[derive(Debug, Default)]
 pub struct Sent {
-    /// The open one is the last.
+    /// The last epoch is the open one.
     epochs: VecDeque<Outgoing>,
     first: u64,
-    /// The peer answered a question that it got after the barriers of all epochs before this one.
+    /// The peer has answered a probe that followed the barriers of all epochs before this one.
     passed: u64,
-    /// The same of a question that is on its way.
+    /// The same bound for the probe in flight.
     asked: Option<u64>,
 }
 
 impl Sent {
-    /// A write of so many bytes goes out: its epoch.
+    /// Records an outgoing write, and returns its epoch.
     pub fn write(&mut self, bytes: u64) -> Epoch {
         if self.epochs.is_empty() {
             self.epochs.push_back(Outgoing::default());
@@ -82,12 +84,13 @@ impl Sent {
         self.epochs.iter().map(|epoch| epoch.bytes).sum()
     }
 
-    /// A write of that epoch was answered to its user: what comes now may depend on it. Gives the barrier to send, if there is one.
+    /// Records that a write of `epoch` has completed to the application, so later writes may depend on it. Returns the barrier to
+    /// send, if any.
     pub fn answered(&mut self, epoch: Epoch) -> Option<BarrierId> {
         (self.open() == Some(epoch)).then(|| self.close()).flatten()
     }
 
-    /// The end of the open epoch; `None` where it has no writes.
+    /// Closes the open epoch and returns its barrier, or `None` if it has no writes.
     pub fn close(&mut self) -> Option<BarrierId> {
         let open = self.open()?;
         if self.epochs.back().is_some_and(|epoch| epoch.writes == 0) {
@@ -97,7 +100,8 @@ impl Sent {
         Some(open.barrier())
     }
 
-    /// The peer did not take a write: it does not count it. `is_mute`: nor does it answer for the others of that epoch.
+    /// Removes a write that the peer refused and does not count. If `is_mute` is set, the peer will not acknowledge the rest of
+    /// the epoch either.
     pub fn taken_back(&mut self, epoch: Epoch, is_mute: bool) {
         let index = epoch.0.checked_sub(self.first).and_then(|i| usize::try_from(i).ok());
         if let Some(epoch) = index.and_then(|i| self.epochs.get_mut(i)) {
@@ -107,7 +111,7 @@ impl Sent {
         self.drop_settled();
     }
 
-    /// Whether the peer is to be asked something on the data socket now; [`Sent::has_answered`] follows.
+    /// Whether to send a probe on the data socket now. Call [`Sent::has_answered`] when its reply arrives.
     pub fn wants_question(&mut self) -> bool {
         let closed = self.epochs.len().saturating_sub(1);
         let waits = |(n, epoch): (usize, &Outgoing)| epoch.is_mute && self.first + n as u64 >= self.passed;
@@ -118,7 +122,7 @@ impl Sent {
         true
     }
 
-    /// The answer to the question came. False if there was none.
+    /// Handles the reply to the probe. Returns false if none was outstanding.
     pub fn has_answered(&mut self) -> bool {
         let Some(passed) = self.asked.take() else { return false };
         self.passed = passed;
@@ -126,18 +130,18 @@ impl Sent {
         true
     }
 
-    /// The peer has an epoch on stable storage.
+    /// Handles the acknowledgement that the peer has an epoch on stable storage.
     ///
     /// # Errors
-    /// If that is not the oldest one, or had another number of writes.
+    /// The epoch is not the oldest one, or has a different number of writes.
     pub fn acked(&mut self, ack: BarrierAck) -> Result<(), BadAck> {
         let BarrierAck { barrier, writes } = ack;
         let bad = |expected| BadAck { barrier, writes, expected };
-        // It flushed for these before it got what it answers now.
+        // The peer flushed these unacknowledged epochs before it received the one that it acknowledges now.
         while self.epochs.len() > 2 && self.epochs[0].is_mute && Epoch(self.first).barrier() != barrier {
             self.drop_first();
         }
-        // The last one is open: no barrier was sent for it.
+        // The last epoch is open, so no barrier was sent for it.
         let oldest = (self.epochs.len() > 1).then(|| self.epochs[0].writes).ok_or(bad(Expected::None))?;
         let id = Epoch(self.first).barrier();
         if (barrier, writes) != (id, oldest) {
@@ -148,7 +152,7 @@ impl Sent {
         Ok(())
     }
 
-    /// The newest epoch that has writes, and is not durable there.
+    /// The newest epoch that has writes and is not durable on the peer.
     pub fn newest(&self) -> Option<Epoch> {
         let index = self.epochs.iter().rposition(|epoch| epoch.writes > 0)?;
         Some(Epoch(self.first + index as u64))
@@ -169,7 +173,7 @@ impl Sent {
         self.first += 1;
     }
 
-    /// No answer comes for closed epochs without writes, and none is needed where the peer is mute and answered a question since.
+    /// Drops closed epochs that get no acknowledgement: empty ones, and mute ones for which the peer has since answered a probe.
     fn drop_settled(&mut self) {
         while self.epochs.len() > 1
             && (self.epochs[0].writes == 0 || self.epochs[0].is_mute && self.first < self.passed)
@@ -179,44 +183,44 @@ impl Sent {
     }
 }
 
-/// When the writes of an epoch may begin.
+/// When the writes of an epoch may start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Ordering {
-    /// Once those of the epochs before it are on stable storage: whatever happens to this node, its disk has whole epochs.
+    /// Once all earlier epochs are on stable storage. Whatever happens to this node, its disk then has complete epochs.
     #[default]
     Flush,
-    /// Once those of the epochs before it are written.
+    /// Once the writes of all earlier epochs have completed.
     Drain,
-    /// At once.
+    /// Immediately.
     None,
 }
 
 #[derive(Debug, Default)]
 struct Incoming {
     barrier: Option<BarrierId>,
-    /// Writes that count.
+    /// The number of writes to report in the acknowledgement.
     writes: u32,
-    /// Those that are not written yet.
+    /// The number of writes that have not completed.
     open: u32,
 }
 
-/// What the peer sent.
+/// The epochs that the peer has sent.
 #[derive(Debug, Default)]
 pub struct Received {
-    /// The last one is open.
+    /// The last epoch is the open one.
     epochs: VecDeque<Incoming>,
     first: u64,
-    /// The first one is being made durable.
+    /// The first epoch is being flushed.
     is_flushing: bool,
 }
 
 impl Received {
-    /// Epochs that are not over, the one that begins next included.
+    /// The number of unfinished epochs, including the one that starts next.
     pub fn unfinished(&self) -> usize {
         self.epochs.len().max(1)
     }
 
-    /// A write came: its epoch.
+    /// Records an incoming write, and returns its epoch.
     pub fn write(&mut self) -> Epoch {
         if self.epochs.back().is_none_or(|e| e.barrier.is_some()) {
             self.epochs.push_back(Incoming::default());
@@ -227,7 +231,7 @@ impl Received {
         Epoch(self.first + last as u64)
     }
 
-    /// A write is done; `counts`: as a write, not refused for another one.
+    /// Records a finished write. `counts` is false if it was refused in favor of a conflicting write.
     pub fn written(&mut self, epoch: Epoch, counts: bool) {
         let index = epoch.0.checked_sub(self.first).and_then(|i| usize::try_from(i).ok());
         if let Some(epoch) = index.and_then(|i| self.epochs.get_mut(i)) {
@@ -237,17 +241,17 @@ impl Received {
         self.drop_empty();
     }
 
-    /// The barrier came.
+    /// Closes the open epoch with a received barrier.
     pub fn barrier(&mut self, id: BarrierId) {
         match self.epochs.back_mut() {
             Some(epoch) if epoch.barrier.is_none() => epoch.barrier = Some(id),
-            // The peer has an epoch whose writes were all refused, or that has none.
+            // The peer closed an epoch that has no writes, or whose writes were all refused.
             _ => {}
         }
         self.drop_empty();
     }
 
-    /// Whether a write may begin.
+    /// Whether a write of `epoch` may start.
     pub fn may_begin(&self, epoch: Epoch, ordering: Ordering) -> bool {
         match ordering {
             Ordering::None => true,
@@ -259,18 +263,18 @@ impl Received {
         }
     }
 
-    /// Whether the oldest epoch is to be made durable now; [`Received::durable`] follows.
+    /// Whether to flush the oldest epoch now. Call [`Received::durable`] afterwards.
     pub fn wants_flush(&mut self) -> bool {
         let ready = self.epochs.front().is_some_and(|e| e.barrier.is_some() && e.open == 0);
         ready && !std::mem::replace(&mut self.is_flushing, true)
     }
 
-    /// Whether the oldest epoch is being made durable.
+    /// Whether the oldest epoch is being flushed.
     pub fn is_flushing(&self) -> bool {
         self.is_flushing
     }
 
-    /// The oldest epoch is on stable storage: the answer to its barrier.
+    /// Records that the oldest epoch is on stable storage, and returns its acknowledgement.
     pub fn durable(&mut self) -> Option<BarrierAck> {
         self.is_flushing = false;
         self.epochs.front().filter(|e| e.barrier.is_some() && e.open == 0)?;
@@ -280,7 +284,7 @@ impl Received {
         epoch.barrier.map(|barrier| BarrierAck { barrier, writes: epoch.writes })
     }
 
-    /// Closed epochs without writes are not answered.
+    /// Drops closed epochs without writes, which are not acknowledged.
     fn drop_empty(&mut self) {
         let is_empty = |e: &Incoming| e.barrier.is_some() && e.writes == 0 && e.open == 0;
         while !self.is_flushing && self.epochs.front().is_some_and(is_empty) {
@@ -325,7 +329,7 @@ mod tests {
         assert!(sent.is_durable(epoch));
         received.barrier(barrier);
         assert!(!received.wants_flush());
-        // What follows is in step again.
+        // Both sides are in step again for the next epoch.
         let epoch = sent.write(4096);
         let there = received.write();
         assert!(received.may_begin(there, Ordering::Flush));
@@ -335,7 +339,7 @@ mod tests {
         assert_eq!(sent.acked(received.durable().unwrap()), Ok(()));
     }
 
-    /// An epoch of two writes, of which the peer refuses one and never speaks of the other.
+    /// An epoch of two writes. The peer refuses one and never acknowledges the epoch for the other.
     fn mute(sent: &mut Sent) -> Epoch {
         let epoch = sent.write(4096);
         sent.write(4096);
@@ -353,7 +357,7 @@ mod tests {
         sent.close().unwrap();
         assert_eq!(sent.acked(ack(1, 1)), Ok(()));
         assert!(sent.is_durable(silent) && sent.is_durable(next));
-        // Only where writes were refused: an answer that skips another epoch is wrong.
+        // This applies only if writes were refused. An acknowledgement that skips any other epoch is an error.
         sent.write(4096);
         sent.close().unwrap();
         sent.write(4096);

@@ -1,35 +1,35 @@
-//! Which side has the newer data: what two nodes make of their generations when they meet.
+//! Compares the generation UUIDs of two nodes when they connect, to find which has the newer data.
 //!
-//! The rules and their numbers are DRBD's, so that both sides of a mixed pair come to one result, and so that a log line says the
-//! same as it always did. Each rule of one side is the mirror of a rule of the other; a property test holds that.
+//! The rules and their numbers are DRBD's, so that a Plinth node and a DRBD node reach the same result and log messages keep
+//! their meaning. Each rule on one side mirrors a rule on the other, which a property test checks.
 
 use replicator_wire::{Uuid, UuidFlags, Uuids};
 
-/// How this node's data stand to the peer's.
+/// How this node's data relates to the peer's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Relation {
-    /// The same; nothing is to be copied.
+    /// The data is identical, so nothing is copied.
     Equal,
-    /// This node's are newer. `full`: the bitmap does not tell what differs.
+    /// This node's data is newer.
     Newer {
-        /// Everything has to be copied.
+        /// Everything must be copied, because the bitmap does not record the differences.
         full: bool,
     },
-    /// The peer's are newer.
+    /// The peer's data is newer.
     Older {
-        /// Everything has to be copied.
+        /// Everything must be copied.
         full: bool,
     },
-    /// Both went on from the same data, and the bitmaps tell from where.
+    /// The nodes diverged from common data, and the bitmaps record the changes since then.
     Split,
-    /// Both went on from the same data long ago.
+    /// The nodes diverged from common data long ago.
     SplitLongAgo,
     /// They never had the same data.
     Unrelated,
 }
 
 impl Relation {
-    /// What the peer sees.
+    /// The relation from the peer's point of view.
     #[must_use]
     pub const fn mirrored(self) -> Relation {
         match self {
@@ -40,27 +40,27 @@ impl Relation {
     }
 }
 
-/// One side, as far as the comparison asks.
+/// One node's inputs to the comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Side {
     /// Its generations.
     pub uuids: Uuids,
-    /// It was a primary when it crashed, and its bitmap has the blocks that were in use then.
+    /// It crashed as primary, and its bitmap marks the blocks that were in use then.
     pub crashed: bool,
-    /// It is a primary now.
+    /// It is primary now.
     pub primary: bool,
-    /// It decides where both sides have the same reasons.
+    /// It is the node that breaks ties.
     pub decides: bool,
 }
 
-/// What came of a comparison.
+/// The result of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Comparison {
-    /// See there.
+    /// How this node's data relates to the peer's.
     pub relation: Relation,
     /// DRBD's number of the rule that decided.
     pub rule: u8,
-    /// The start or the end of a resync was heard by one side alone. These are this node's generations as they should be.
+    /// This node's corrected generations, if only one node saw the start or the end of a resync.
     pub own: Option<Uuids>,
 }
 
@@ -71,7 +71,7 @@ fn after_step(uuid: Uuid) -> Uuid {
     Uuid((uuid.0 & !1).wrapping_add(RESYNC_STEP))
 }
 
-/// The generations as they were before a resync started, which the other side never heard of.
+/// The generations from before the start of a resync that the other node never learned of.
 fn before_resync(mut uuids: Uuids, began_from: usize) -> Uuids {
     uuids.bitmap = uuids.history[began_from];
     if began_from == 0 {
@@ -87,12 +87,12 @@ fn after_resync(mut uuids: Uuids) -> Uuids {
     uuids
 }
 
-/// Whether `source` still counts a resync whose end `target` has in its history.
+/// Whether `source` missed the end of a resync that `target` has in its history.
 fn missed_end(source: &Uuids, target: &Uuids) -> bool {
     source.bitmap.is_same(target.history[0]) && source.history[0].is_same(target.history[1])
 }
 
-/// Whether `source` still counts a resync whose end `target` has, and went on alone since.
+/// Whether `source` missed the end of a resync that `target` completed, and has continued alone since.
 fn went_on(source: &Uuids, target: &Uuids) -> bool {
     !source.bitmap.is_none()
         && source.bitmap.is_same(target.history[0])
@@ -100,15 +100,15 @@ fn went_on(source: &Uuids, target: &Uuids) -> bool {
         && source.history[1].is_same(target.history[1])
 }
 
-/// The generations of who went on, counted from the other one's.
+/// The generations of the node that continued, rebased on the current generation of `target`.
 fn counted_from(target: &Uuids, mut uuids: Uuids) -> Uuids {
     uuids.history = [uuids.bitmap, uuids.history[1]];
     uuids.bitmap = target.current;
     uuids
 }
 
-/// Where in its history `source` has what a resync began from, if `target` did not hear of that. DRBD does not see it where `source`
-/// began another generation since.
+/// If `target` missed the start of a resync, the index in the history of `source` of the generation from which it started. DRBD
+/// does not detect this if `source` has started another generation since.
 fn lost_start(source: &Uuids, target: &Uuids, rules: Rulebook) -> Option<usize> {
     let is_it = |old: &Uuid| old.is_same(target.current) && after_step(*old).is_same(source.bitmap);
     let known = if rules == Rulebook::Drbd { 1 } else { source.history.len() };
@@ -119,19 +119,20 @@ fn in_history(uuid: Uuid, uuids: &Uuids) -> bool {
     uuids.history.iter().any(|old| old.is_same(uuid))
 }
 
-/// By whose rules two nodes compare generations. They differ where both have the same one.
+/// The rules by which two nodes compare generations. They differ if both nodes have the same generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Rulebook {
-    /// DRBD's: the side that crashed is the source, though it may have lost its disk's cache; and blocks that are marked without a
-    /// newer generation stay as they are.
+    /// DRBD's rules. The node that crashed is the source, although it may have lost its disk's cache. Blocks that are marked
+    /// without a newer generation are not copied.
     #[default]
     Drbd,
-    /// Those of two Plinths: marked blocks are copied. What a verify found only if one node is primary: otherwise nobody knows which side is
-    /// right.
+    /// The rules between two Plinth nodes. Marked blocks are copied. Differences that a verify found are copied only if one node
+    /// is primary, because it is otherwise unknown which side is right.
     Plinth {
-        /// Whoever outlived the other side's crash is the source: it has every write that was answered (protocol C).
+        /// The survivor of a crash is the source, because it has every completed write (protocol C).
         survivor_has_all: bool,
-        /// Both say why a disk is old, and why blocks are marked: one that failed under a primary is no source for one that is up to date.
+        /// Both nodes report why a disk is outdated and why blocks are marked. A disk that failed under a primary is then never
+        /// the source for an up-to-date disk.
         knows_why: bool,
     },
 }
@@ -157,7 +158,7 @@ pub fn compare(own: &Side, peer: &Side, rules: Rulebook) -> Comparison {
     if a.current.is_same(b.current) {
         return same_current(own, peer, rules);
     }
-    // Each says of the other that it went on from there: neither did.
+    // If each node claims to have continued from the other's generation, neither is newer.
     let (from_a, from_b) = (a.current.is_same(b.bitmap), b.current.is_same(a.bitmap));
     match (from_a, from_b) {
         (true, true) => return is(Relation::SplitLongAgo, 100),
@@ -184,7 +185,7 @@ pub fn compare(own: &Side, peer: &Side, rules: Rulebook) -> Comparison {
         (false, false) => {}
     }
     if a.bitmap.is_same(b.bitmap) && !a.bitmap.is_none() {
-        // Two that both began as the first one have nothing in common, and no bitmap says how they differ.
+        // Two nodes that each became the first primary have nothing in common, and no bitmap records their differences.
         if a.bitmap.is_same(Uuid::JUST_CREATED) {
             return is(Relation::SplitLongAgo, 90);
         }
@@ -195,7 +196,7 @@ pub fn compare(own: &Side, peer: &Side, rules: Rulebook) -> Comparison {
     is(if shared { Relation::SplitLongAgo } else { Relation::Unrelated }, 100)
 }
 
-/// Both have the same current generation: an interrupted resync, a crash, or nothing but a broken link.
+/// Compares nodes with the same current generation, as after an interrupted resync, a crash or a plain link failure.
 fn same_current(own: &Side, peer: &Side, rules: Rulebook) -> Comparison {
     let (a, b) = (&own.uuids, &peer.uuids);
     let (newer, older) = (Relation::Newer { full: false }, Relation::Older { full: false });
@@ -204,7 +205,7 @@ fn same_current(own: &Side, peer: &Side, rules: Rulebook) -> Comparison {
     let counts = rules == Rulebook::Drbd || is_marked && !own.crashed && !peer.crashed;
     match (a.bitmap.is_none(), b.bitmap.is_none()) {
         (false, true) if missed_end(a, b) => {
-            // The resync was over: what counts is what happened since.
+            // The resync had finished, so only what happened since then matters.
             let relation = if counts { newer } else { same_data(own, peer, rules) };
             Comparison { own: Some(after_resync(*a)), ..is(relation, 34) }
         }
@@ -218,11 +219,11 @@ fn same_current(own: &Side, peer: &Side, rules: Rulebook) -> Comparison {
     }
 }
 
-/// Both began a generation of their own, and one of them has nothing in it: the data did not go apart.
+/// Handles nodes that both started a new generation. If one wrote nothing, the data has not diverged.
 fn one_unchanged(own: &Side, peer: &Side) -> Option<Relation> {
     let is_given_up = |side: &Side| side.uuids.flags.has(UuidFlags::DISCARD_MY_DATA);
     if is_given_up(own) || is_given_up(peer) {
-        // Somebody has said whose data count.
+        // An administrator has chosen whose data survives.
         return None;
     }
     let is_unchanged = |side: &Side| side.uuids.bits_set == 0 && !side.primary && !side.crashed;
@@ -235,24 +236,24 @@ fn one_unchanged(own: &Side, peer: &Side) -> Option<Relation> {
     }
 }
 
-/// Both had the same data when they last met.
+/// Compares nodes that had the same data when they were last connected.
 fn same_data(own: &Side, peer: &Side, rules: Rulebook) -> Relation {
     let source =
         |is_own| if is_own { Relation::Newer { full: false } } else { Relation::Older { full: false } };
     let crashed = own.crashed || peer.crashed;
     let marked = rules != Rulebook::Drbd && own.uuids.bits_set + peer.uuids.bits_set > 0;
-    // Other marks are what a crash left of a resync that was over.
+    // Any other marks were left by a crash after a finished resync.
     let found = |side: &Side| side.uuids.flags.has(UuidFlags::FOUND_DIFFERING);
     let is_found = matches!(rules, Rulebook::Plinth { knows_why: true, .. }) && (found(own) || found(peer));
     match (own.primary, peer.primary) {
         _ if !crashed && !marked => Relation::Equal,
         (true, true) if crashed => Relation::SplitLongAgo,
         (true, true) => Relation::Equal,
-        // Its users work with what it has.
+        // The primary is the source, because applications are using its data.
         (true, false) | (false, true) => source(own.primary),
         (false, false) if !crashed && is_found => Relation::Equal,
         (false, false) if own.crashed == peer.crashed => source(!own.decides),
-        // The one that crashed knows what was in use.
+        // The node that crashed knows which blocks were in use.
         (false, false) => {
             source(own.crashed != matches!(rules, Rulebook::Plinth { survivor_has_all: true, .. }))
         }
@@ -306,18 +307,18 @@ mod tests {
 
     #[test]
     fn what_a_stock_pair_decided() {
-        // Two new disks; one of them against a used one.
+        // Two new disks, then a new disk against a used one.
         assert_eq!(both(side(4, 0, [0; 2]), side(4, 0, [0; 2])), (Relation::Equal, 10, 10));
         let used = side(0x933f_da54_2c51_5087, 4, [0; 2]);
         assert_eq!(both(side(4, 0, [0; 2]), used), (Relation::Older { full: true }, 20, 30));
-        // The link was cut in a write.
+        // The link failed during a write.
         let went_on = side(0x846c_89f4_ceaf_01fd, 0x8569_12a1_4d9d_072f, [0; 2]);
         assert_eq!(both(side(0x8569_12a1_4d9d_072e, 0, [0; 2]), went_on), (OLDER, 50, 70));
         // A primary crashed and is back.
         let crashed = side(0x55a0_b823_59fe_3ae8, 0, [0x6e03_d148_ddd7_fe79, 0x6e02_d148_ddd7_fe79]);
         assert_eq!(both(Side { crashed: true, ..crashed }, crashed), (NEWER, 40, 40));
         assert_eq!(both(crashed, crashed), (Relation::Equal, 40, 40));
-        // Both went on alone.
+        // Both nodes continued alone.
         let split = [0x55a1_b823_59fe_3ae9, 0x55a0_b823_59fe_3ae9];
         let here = side(0xfe6a_24c1_04cc_8245, 0x2905_754e_a835_1415, split);
         let there = side(0x7587_6238_b311_9fe1, 0x2905_754e_a835_1414, split);
@@ -366,12 +367,12 @@ mod tests {
     #[test]
     fn a_resync_whose_start_or_end_one_side_missed() {
         let (old, older, new) = (0x8000_0000_0000_1000, 0x8000_0000_0000_2000, 0x8000_0000_0000_3000);
-        // The source has counted the start, the target never heard of it.
+        // The source recorded the start, but the target never learned of it.
         let source = side(new, old + RESYNC_STEP, [old, older]);
         let target = side(old, 0, [older, 0]);
         assert_eq!(both(target, source), (OLDER, 51, 71));
         assert_eq!(compare(&source, &target, Rulebook::Drbd).own, Some(uuids(new, old, [older, older])));
-        // The target is done, the source did not hear it.
+        // The target finished, but the source never learned of it.
         let target = side(new, 0, [old + RESYNC_STEP, old]);
         assert_eq!(both(target, source), (OLDER, 35, 34));
         assert_eq!(
@@ -392,7 +393,7 @@ mod tests {
             let Comparison { relation, own, .. } = compare(&source, &target, plinth);
             (relation, own.map(|own| (own.bitmap.0, own.history[0].0)))
         };
-        // The target had everything when the link broke, or did not hear that a resync began.
+        // The target had finished when the link failed, or never learned that a resync started.
         assert_eq!(meets(side(new, 0, [old + RESYNC_STEP, old])), (NEWER, Some((new, old + RESYNC_STEP))));
         assert_eq!(meets(side(old, 0, [0; 2])), (NEWER, Some((old, new))));
     }
@@ -406,7 +407,7 @@ mod tests {
         assert_eq!(both(side(0, 0, [0; 2]), side(0, 0, [0; 2])).0, Relation::Unrelated);
     }
 
-    /// A few generations, so that they meet often; some a step of a resync apart.
+    /// Only a few generations, so that they often collide. Some are one resync step apart.
     fn any_uuid() -> impl Strategy<Value = u64> {
         let base = prop_oneof![Just(0u64), Just(4), Just(0x1000), Just(0x2000), Just(0x3000), Just(0x4000)];
         (base, 0u64..3, 0u64..2).prop_map(|(base, steps, role)| match base {

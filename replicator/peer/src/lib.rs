@@ -1,4 +1,4 @@
-//! The machine of a replicated device: what two nodes say to each other, and what that makes of their disks.
+//! The state machine of a replicated device: the protocol between two nodes, and its effects on their disks.
 
 mod api;
 mod bytes;

@@ -1,21 +1,21 @@
-//! A connection as all volumes of a resource share it.
+//! The connection state that all volumes of a resource share.
 
 use base::Mono;
 
 use crate::api::Agreement;
 use crate::epochs::{Received, Sent};
 
-/// See the module.
+/// The negotiated parameters and write epochs of an established connection.
 #[derive(Debug)]
 pub(crate) struct Line {
     pub agreed: Agreement,
     pub sent: Sent,
     pub received: Received,
-    /// Disks that are making an epoch of the peer's durable.
+    /// The number of disks that are flushing one of the peer's epochs.
     pub flushes: u32,
-    /// When the peer answered a request for the last time, or got the first one since it was asked for nothing.
+    /// When the peer last acknowledged a request, or was sent its first request after an idle period.
     pub heard: Option<Mono>,
-    /// Both sides agreed to end it, or one asked for that.
+    /// A disconnect has been agreed or requested.
     pub is_ending: bool,
 }
 

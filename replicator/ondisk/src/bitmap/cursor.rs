@@ -1,11 +1,11 @@
-//! Going through the blocks that are out of sync.
+//! Iteration over the out-of-sync blocks.
 
 use std::ops::Range;
 
 use super::machine::{Bitmap, BitmapError};
 use super::page::PAGE_BITS;
 
-/// A place in the bitmap. It holds the page that it is in until it comes to the end, or [`Bitmap::close`].
+/// A position in the bitmap. It pins its current page until it reaches the end or [`Bitmap::close`] is called.
 #[derive(Debug, Default)]
 pub struct Cursor {
     next: u64,
@@ -13,25 +13,25 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// Begins at a block.
+    /// Creates a cursor that starts at `block`.
     pub fn at(block: u64) -> Cursor {
         Cursor { next: block, held: None }
     }
 
-    /// The next block that it looks at.
+    /// The next block to examine.
     pub fn position(&self) -> u64 {
         self.next
     }
 }
 
-/// What follows.
+/// The result of advancing a cursor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// Blocks that may differ from the peer's; at most those of a page.
+    /// Blocks that may differ from the peer's, all within one page.
     Blocks(Range<u64>),
-    /// A page has to be read or written first: ask again after that.
+    /// A page must be read or written first. Retry afterwards.
     Wait,
-    /// There are no more.
+    /// There are no more blocks.
     End,
 }
 
@@ -69,7 +69,7 @@ impl Bitmap {
         Ok(Found::End)
     }
 
-    /// Lets go of the page that a cursor holds.
+    /// Unpins a cursor's page.
     pub fn close(&mut self, cursor: &mut Cursor) {
         if let Some(page) = cursor.held.take() {
             self.release(page);

@@ -1,8 +1,8 @@
-//! The bitmap of a running device, of which some pages are in memory.
+//! The bitmap of an attached device, with some of its pages cached in memory.
 //!
-//! Whoever changes bits holds their pages: a page that is held stays. What was changed is written when somebody asks for it
-//! ([`Bitmap::write_back`], [`Bitmap::write_all`]), or when its room is needed. Memory: 4 KiB for each of `pages_max` pages, and
-//! 2 bytes for each 128 MiB of the device (1.6 MB for 100 TiB).
+//! A caller that changes bits must hold (pin) their pages, which keeps them in memory. Changed pages are written on request
+//! ([`Bitmap::write_back`], [`Bitmap::write_all`]) or to free cache space. Memory use is 4 KiB for each of `pages_max` pages,
+//! plus 2 bytes per 128 MiB of the device (1.6 MB for 100 TiB).
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
@@ -13,23 +13,23 @@ use super::page::{Bits, PAGE_BITS};
 use crate::superblock::Block;
 use crate::{BLOCK_BYTES, DEVICE_BYTES_MAX};
 
-/// Pages that are read at a time when all are counted.
+/// Pages per read while the whole bitmap is counted.
 const SURVEY_PAGES: u32 = 256;
-/// Pages without users that are written at a time when there is no room.
+/// How many unpinned pages are written together when the cache is full.
 const WRITTEN_FOR_ROOM: usize = 16;
-/// In place of the number of bits of a page that was not read yet.
+/// The bit count of a page that has not been read yet.
 const UNKNOWN: u16 = u16::MAX;
 
 /// Why a page cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum BitmapError {
-    /// All pages in memory are in use or being written; once one was written there is room.
+    /// All cached pages are pinned or being written. A slot becomes free when a write completes.
     #[error("no room for another page of the bitmap until one has been written")]
     NoRoom,
-    /// Nobody holds the page, or it is still being read.
+    /// The page is not held, or is still being read.
     #[error("page {0} of the bitmap is not in memory")]
     Absent(u32),
-    /// The device ends before that.
+    /// The block is beyond the end of the device.
     #[error("block {0} is beyond the end of the device")]
     Beyond(u64),
     /// The bitmap could not be read or written.
@@ -37,25 +37,25 @@ pub enum BitmapError {
     Failed,
 }
 
-/// What became of [`Bitmap::hold`].
+/// The result of [`Bitmap::hold`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Held {
     /// The page can be used.
     Ready,
-    /// It is being read: [`Bitmap::is_ready`] tells.
+    /// The page is being read. Poll [`Bitmap::is_ready`].
     Loading,
 }
 
-/// A state of the bitmap: later ones have more bits set.
+/// A version of the bitmap. It increases whenever bits are set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version(u64);
 
-/// What is to be read and written. Pages are counted from the bitmap's begin, and have 4 KiB.
+/// A read or write to perform. Pages are 4 KiB and numbered from the start of the bitmap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PageIo {
     /// Read the page, then call [`Bitmap::loaded`].
     Load(u32),
-    /// Have it on the medium, then call [`Bitmap::saved`].
+    /// Write the page to stable storage, then call [`Bitmap::saved`].
     Save(u32, Box<Block>),
     /// Read the pages, then call [`Bitmap::surveyed`].
     Survey(Range<u32>),
@@ -63,19 +63,19 @@ pub enum PageIo {
 
 #[derive(Debug)]
 struct Page {
-    /// None while it is being read.
+    /// `None` while the page is being read.
     bits: Option<Bits>,
     holders: u32,
-    /// When it was used last, where nobody holds it.
+    /// When the page was last used, if it is not held.
     idle_since: u64,
     version: Version,
-    /// What is on the medium.
+    /// The version on stable storage.
     saved: Version,
-    /// What is being written.
+    /// The version being written.
     saving: Option<Version>,
-    /// It differs from what is on the medium or being written.
+    /// The page differs from the copy that is on stable storage or being written.
     is_changed: bool,
-    /// It is in the queue of those to be written.
+    /// The page is queued for writing.
     is_queued: bool,
 }
 
@@ -85,33 +85,33 @@ impl Page {
     }
 }
 
-/// See the module.
+/// The page cache and bit counts of an on-disk bitmap.
 #[derive(Debug)]
 pub struct Bitmap {
     blocks: u64,
     pages_max: usize,
     pages: HashMap<u32, Page>,
-    /// Pages that nobody holds, by when they were used last.
+    /// Unpinned pages, by time of last use.
     idle: BTreeMap<u64, u32>,
     clock: u64,
-    /// Bits that are set, by page.
+    /// The number of set bits in each page.
     counts: Vec<u16>,
     total: u64,
     unknown: u32,
     loads: VecDeque<u32>,
     saves: VecDeque<u32>,
-    /// Up to where pages were counted; none: nobody asked.
+    /// The page up to which counting has progressed; `None` if no count was requested.
     survey: Option<u32>,
     is_surveying: bool,
-    /// What is being read for the survey may be older than what is known by now.
+    /// The pages being read for the count may be outdated.
     is_survey_stale: bool,
-    /// Sets that changed something.
+    /// Counts the calls that set new bits.
     version: Version,
     has_failed: bool,
 }
 
 impl Bitmap {
-    /// That of a device of so many blocks, as it is on the medium.
+    /// Opens the on-disk bitmap of a device with `blocks` blocks.
     pub fn new(blocks: u64, pages_max: usize) -> Bitmap {
         let blocks = blocks.min(DEVICE_BYTES_MAX / BLOCK_BYTES);
         let pages = blocks.div_ceil(PAGE_BITS) as u32;
@@ -134,32 +134,32 @@ impl Bitmap {
         }
     }
 
-    /// Blocks of the device.
+    /// The number of blocks in the device.
     pub fn blocks(&self) -> u64 {
         self.blocks
     }
 
-    /// The page that a block's bit is in.
+    /// The page that contains a block's bit.
     pub fn page_of(block: u64) -> u32 {
         u32::try_from(block / PAGE_BITS).unwrap_or(u32::MAX)
     }
 
-    /// Blocks that are out of sync, as far as pages were counted, and how many pages were not.
+    /// The number of out-of-sync blocks in the pages counted so far, and the number of uncounted pages.
     pub fn total(&self) -> (u64, u32) {
         (self.total, self.unknown)
     }
 
-    /// Has all pages counted.
+    /// Starts counting all pages.
     pub fn count_all(&mut self) {
         self.survey.get_or_insert(0);
     }
 
-    /// Whether a page has no bit set; false where that is not known.
+    /// Whether a page is known to have no bit set.
     pub fn is_empty(&self, page: u32) -> bool {
         self.counts.get(page as usize) == Some(&0)
     }
 
-    /// Keeps a page in memory until it is released.
+    /// Pins a page in memory until it is released.
     pub fn hold(&mut self, number: u32) -> Result<Held, BitmapError> {
         if self.has_failed {
             return Err(BitmapError::Failed);
@@ -190,7 +190,7 @@ impl Bitmap {
         Ok(Held::Loading)
     }
 
-    /// One holder has done with the page.
+    /// Releases one hold on a page.
     pub fn release(&mut self, number: u32) {
         let Some(page) = self.pages.get_mut(&number).filter(|p| p.holders > 0) else { return };
         page.holders -= 1;
@@ -221,12 +221,12 @@ impl Bitmap {
         Err(BitmapError::NoRoom)
     }
 
-    /// Says that blocks may differ from the peer's; how many did not yet. Their pages are held.
+    /// Marks blocks as out of sync, and returns how many were newly marked. Their pages must be held.
     pub fn set(&mut self, blocks: Range<u64>) -> Result<u64, BitmapError> {
         self.change(blocks, true)
     }
 
-    /// Says that blocks are the same as the peer's on both media; how many were not yet. Their pages are held.
+    /// Marks blocks as identical on both nodes' stable storage, and returns how many bits were cleared. Their pages must be held.
     pub fn clear(&mut self, blocks: Range<u64>) -> Result<u64, BitmapError> {
         self.change(blocks, false)
     }
@@ -253,13 +253,13 @@ impl Bitmap {
         Ok(changed)
     }
 
-    /// How many of these blocks may differ from the peer's. Their pages are held.
+    /// How many of these blocks are out of sync. Their pages must be held.
     pub fn count(&self, blocks: Range<u64>) -> Result<u64, BitmapError> {
         self.check(&blocks)?;
         parts(blocks).map(|(number, range)| self.bits(number).map(|bits| bits.count(range))).sum()
     }
 
-    /// All pages of a range are in memory, or nothing of it is changed.
+    /// Checks that all pages of a range are in memory, so that a change is never partial.
     fn check(&self, blocks: &Range<u64>) -> Result<(), BitmapError> {
         if blocks.end > self.blocks {
             return Err(BitmapError::Beyond(blocks.end));
@@ -280,7 +280,8 @@ impl Bitmap {
         self.total += bits;
     }
 
-    /// Has the bits that are set in a page now written; once [`Bitmap::is_saved`] with this version, they are on the medium.
+    /// Starts writing the bits that are now set in a page. They are on stable storage once [`Bitmap::is_saved`] holds for the
+    /// returned version.
     pub fn write_back(&mut self, number: u32) -> Version {
         let Some(page) = self.pages.get(&number) else { return Version::default() };
         let version = page.version;
@@ -290,19 +291,19 @@ impl Bitmap {
         version
     }
 
-    /// Whether a page is on the medium with all bits of that version. One that left the memory is.
+    /// Whether stable storage has all bits of this version of a page. That is always true for an evicted page.
     pub fn is_saved(&self, number: u32, version: Version) -> bool {
         self.pages.get(&number).is_none_or(|page| page.saved >= version)
     }
 
-    /// The same for all pages in which bits were set.
+    /// Starts writing every page that has unsaved set bits, and returns the pages with their versions.
     pub fn write_sets(&mut self) -> Vec<(u32, Version)> {
         let is_behind = |page: &Page| page.bits.is_some() && page.saved < page.version;
         let behind: Vec<u32> = self.pages.iter().filter(|(_, p)| is_behind(p)).map(|(&n, _)| n).collect();
         behind.into_iter().map(|number| (number, self.write_back(number))).collect()
     }
 
-    /// Has all changes written; [`Bitmap::is_clean`] says when that is done.
+    /// Starts writing all changes. [`Bitmap::is_clean`] reports completion.
     pub fn write_all(&mut self) {
         let mut changed: Vec<u32> =
             self.pages.iter().filter(|(_, p)| p.is_changed).map(|(&n, _)| n).collect();
@@ -310,7 +311,7 @@ impl Bitmap {
         changed.into_iter().for_each(|number| self.save_soon(number));
     }
 
-    /// Whether the medium has what the memory has.
+    /// Whether all changes are on stable storage.
     pub fn is_clean(&self) -> bool {
         self.pages.values().all(|p| !p.is_changed && p.saving.is_none())
     }
@@ -325,7 +326,7 @@ impl Bitmap {
         }
     }
 
-    /// What is to be read or written now. To be asked after each other call.
+    /// The next read or write to perform. Call this after every other call.
     pub fn next_io(&mut self) -> Option<PageIo> {
         if self.has_failed {
             return None;
@@ -333,7 +334,7 @@ impl Bitmap {
         if let Some(number) = self.loads.pop_front() {
             return Some(PageIo::Load(number));
         }
-        // A page that is being written has to wait: the older state could be the last one on the medium.
+        // Never write a page twice concurrently, because the older version could reach the disk last.
         let free = self.saves.iter().position(|n| self.pages.get(n).is_none_or(|p| p.saving.is_none()));
         if let Some(number) = free.and_then(|i| self.saves.remove(i))
             && let Some(page) = self.pages.get_mut(&number)
@@ -356,7 +357,7 @@ impl Bitmap {
         Some(PageIo::Survey(first..all.min(first + SURVEY_PAGES)))
     }
 
-    /// A page was read, or could not be.
+    /// Completes the read of a page.
     pub fn loaded(&mut self, number: u32, result: Result<&Block, BitmapError>) {
         let Ok(block) = result else { return self.fail() };
         let Some(page) = self.pages.get_mut(&number).filter(|p| p.bits.is_none()) else { return };
@@ -365,7 +366,7 @@ impl Bitmap {
         self.counted(number, count);
     }
 
-    /// A page was written, or could not be.
+    /// Completes the write of a page.
     pub fn saved(&mut self, number: u32, result: Result<(), BitmapError>) {
         if result.is_err() {
             return self.fail();
@@ -377,7 +378,7 @@ impl Bitmap {
         }
     }
 
-    /// Pages from `first` on were read, or could not be. What is known of them already counts more.
+    /// Completes the read of the pages from `first` on. Counts that are already known take precedence.
     pub fn surveyed(&mut self, first: u32, result: Result<&[u8], BitmapError>) {
         let Ok(bytes) = result else { return self.fail() };
         self.is_surveying = false;
@@ -392,12 +393,12 @@ impl Bitmap {
         }
     }
 
-    /// The bitmap cannot be read or written any more.
+    /// Marks the bitmap as failed, so that it is no longer read or written.
     pub fn fail(&mut self) {
         self.has_failed = true;
     }
 
-    /// The device has another size. What is new says what the medium says there.
+    /// Resizes the bitmap. The bits of added blocks are taken from the disk.
     pub fn resize(&mut self, blocks: u64) {
         let blocks = blocks.min(DEVICE_BYTES_MAX / BLOCK_BYTES);
         let pages = blocks.div_ceil(PAGE_BITS) as u32;
@@ -414,7 +415,7 @@ impl Bitmap {
         self.unknown += pages.saturating_sub(self.counts.len() as u32);
         self.unknown -= (self.counts.len() as u32).saturating_sub(pages);
         self.counts.resize(pages as usize, UNKNOWN);
-        // The page in which the smaller one ends has bits that are none any more, or were none.
+        // The last page of the smaller size has bits that are no longer, or were not yet, part of the device.
         let (number, end) = (Bitmap::page_of(blocks.min(before)), blocks.min(before) % PAGE_BITS);
         if end == 0 || number >= pages {
             return;
@@ -439,7 +440,7 @@ impl Bitmap {
     }
 }
 
-/// The bits of a page; those beyond the end of the device count as not set.
+/// Decodes a page, and clears the bits beyond the end of the device.
 fn valid(block: &Block, number: u32, blocks: u64) -> Bits {
     let mut bits = Bits::decode(block);
     let end = blocks.saturating_sub(u64::from(number) * PAGE_BITS);
@@ -449,7 +450,7 @@ fn valid(block: &Block, number: u32, blocks: u64) -> Bits {
     bits
 }
 
-/// The parts of a range in each page, counted from the page's begin.
+/// Splits a range by page. Each part is relative to the start of its page.
 fn parts(blocks: Range<u64>) -> impl Iterator<Item = (u32, Range<u64>)> {
     let mut at = blocks.start;
     std::iter::from_fn(move || {

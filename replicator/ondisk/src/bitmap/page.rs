@@ -1,14 +1,14 @@
-//! A block of the bitmap in memory: 32768 bits, in little-endian words of 64 on disk.
+//! A bitmap page in memory: 32768 bits, stored on disk as little-endian 64-bit words.
 
 use std::ops::Range;
 
 use crate::superblock::Block;
 
-/// Bits of a page.
+/// Bits per page.
 pub const PAGE_BITS: u64 = 8 * size_of::<Block>() as u64;
 const WORDS: usize = size_of::<Block>() / 8;
 
-/// The bits of a page. Ranges are within it.
+/// The bits of a page. Ranges are relative to the page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Bits(Box<[u64; WORDS]>);
 
@@ -33,12 +33,12 @@ impl Bits {
         block
     }
 
-    /// Sets them, and says how many were not.
+    /// Sets a range, and returns the number of newly set bits.
     pub fn set(&mut self, range: Range<u64>) -> u64 {
         self.change(range, |word, mask| word | mask)
     }
 
-    /// Clears them, and says how many were set.
+    /// Clears a range, and returns the number of bits that were set.
     pub fn clear(&mut self, range: Range<u64>) -> u64 {
         self.change(range, |word, mask| word & !mask)
     }
@@ -58,7 +58,7 @@ impl Bits {
         masks(range).map_while(|(i, mask)| Some(u64::from((self.0.get(i)? & mask).count_ones()))).sum()
     }
 
-    /// The first bit from `from` on that is set, or the first that is not.
+    /// The first bit at or after `from` whose value is `set`.
     pub fn find(&self, from: u64, set: bool) -> Option<u64> {
         let wanted = |word: u64| if set { word } else { !word };
         masks(from..PAGE_BITS).find_map(|(i, mask)| {
@@ -68,7 +68,7 @@ impl Bits {
     }
 }
 
-/// The words that a range lies in, with the bits of it.
+/// The words that a range covers, each with its mask.
 fn masks(range: Range<u64>) -> impl Iterator<Item = (usize, u64)> {
     let end = range.end.min(PAGE_BITS);
     let mut at = range.start;

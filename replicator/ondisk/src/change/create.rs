@@ -1,10 +1,10 @@
-//! New metadata, and none any more.
+//! Creates and wipes metadata.
 
 use super::{Step, blank_log, superblock};
 use crate::{BLOCK_BYTES, Layout, Superblock};
 
-/// Makes metadata with an empty bitmap for a device of so many sectors. Where their size is not known yet, as with metadata on a
-/// device of their own, the node that attaches them writes the rest.
+/// Creates metadata with an empty bitmap for a device of `sectors` sectors. If the size is not known yet, as with external
+/// metadata, the node that attaches the disk writes the rest.
 pub fn create(new: &Superblock, layout: &Layout, sectors: u64) -> Vec<Step> {
     let mut steps = begin(layout);
     steps.push(Step::Zero { offset: layout.bitmap, len: layout.bitmap_bytes_of(sectors) });
@@ -12,19 +12,20 @@ pub fn create(new: &Superblock, layout: &Layout, sectors: u64) -> Vec<Step> {
     steps
 }
 
-/// Before a new bitmap is written. Metadata that are there stop counting first: their bitmap would be mixed with the new one.
+/// The steps before a new bitmap is written. Existing metadata is invalidated first, because its bitmap would otherwise be mixed
+/// with the new one.
 pub fn begin(layout: &Layout) -> Vec<Step> {
     let mut steps = wipe(layout);
     steps.extend(blank_log(layout));
     steps
 }
 
-/// After a new bitmap was written.
+/// The steps after a new bitmap has been written.
 pub fn finish(new: &Superblock, layout: &Layout) -> [Step; 3] {
     [Step::Flush, superblock(new, layout), Step::Flush]
 }
 
-/// Makes a device one without metadata.
+/// Removes the metadata from a device.
 pub fn wipe(layout: &Layout) -> Vec<Step> {
     vec![Step::Zero { offset: layout.superblock, len: BLOCK_BYTES }, Step::Flush]
 }

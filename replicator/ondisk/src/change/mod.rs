@@ -1,7 +1,8 @@
-//! Changes of metadata, as steps in their order.
+//! Metadata changes, as ordered steps.
 //!
-//! They may be cut off anywhere: what is new is on the medium before the old one stops counting. Whoever does them does one after
-//! the other; what of them is on the medium before the next [`Step::Flush`] has ended does not matter.
+//! A change may be interrupted at any point, because the new state is on stable storage before the old one becomes invalid. The
+//! caller executes the steps sequentially. It does not matter which of them reach stable storage before the next [`Step::Flush`]
+//! completes.
 
 mod create;
 mod recover;
@@ -16,43 +17,43 @@ use crate::log::blank;
 use crate::superblock::Block;
 use crate::{Layout, Superblock};
 
-/// Bytes that are copied at a time.
+/// Maximum size of one copy step.
 const COPY_BYTES_MAX: u64 = 1 << 20;
 
-/// A step of a change. Offsets are those of the device that has the metadata.
+/// One step of a change. Offsets refer to the device that holds the metadata.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Step {
     /// Write the block.
     Write {
-        /// Where.
+        /// The destination.
         offset: u64,
-        /// What.
+        /// The contents.
         block: Box<Block>,
     },
     /// Write zeroes.
     Zero {
-        /// From here on.
+        /// The start of the range.
         offset: u64,
-        /// So many bytes; whole blocks.
+        /// The length in bytes, a multiple of the block size.
         len: u64,
     },
-    /// Read all of it, then write it elsewhere.
+    /// Read a whole range, then write it elsewhere.
     Copy {
-        /// From here.
+        /// The source.
         from: u64,
-        /// To there, which may overlap.
+        /// The destination, which may overlap the source.
         to: u64,
-        /// So many bytes, 1 MiB at most.
+        /// The length in bytes, at most 1 MiB.
         len: u64,
     },
-    /// Set all bits of these bytes, and leave those beside them.
+    /// Set all bits of these bytes, and preserve the surrounding bytes.
     Fill {
-        /// From here on.
+        /// The start of the range.
         offset: u64,
-        /// So many bytes, within a block.
+        /// The length in bytes. The range is within one block.
         len: u64,
     },
-    /// Have all of the steps before on the medium.
+    /// Flush all earlier steps to stable storage.
     Flush,
 }
 

@@ -1,4 +1,4 @@
-//! After a crash, or before another node attaches the device: what the activity log names goes into the bitmap.
+//! Applies the activity log to the bitmap, after a crash or before another node attaches the device.
 
 use thiserror::Error;
 
@@ -6,28 +6,28 @@ use super::{Step, blank_log, superblock};
 use crate::log::{EXTENT_BLOCKS, Replay};
 use crate::{BLOCK_BYTES, Flags, Layout, Superblock};
 
-/// Bytes of the bitmap that an extent has.
+/// Bitmap bytes per extent.
 const EXTENT_BITMAP_BYTES: u64 = EXTENT_BLOCKS / 8;
 
-/// What is to be done, and what that means.
+/// The steps of a recovery, and its results.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
-    /// Steps after which the device may be attached, with a blank log; none where that is so already.
+    /// The steps that make the device attachable, with a blank log. Empty if it already is.
     pub steps: Vec<Step>,
-    /// The superblock that is there then.
+    /// The resulting superblock.
     pub clean: Superblock,
-    /// Extents of which all blocks count as out of sync.
+    /// The extents that are marked entirely out of sync.
     pub marked: Vec<u32>,
-    /// Extents that the log names beyond the end of the device.
+    /// Logged extents that are beyond the end of the device.
     pub beyond: Vec<u32>,
 }
 
-/// The log of a primary says nothing: which blocks differ from the peer's is not known.
+/// A primary's activity log is unreadable, so it is unknown which blocks differ from the peer's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("the activity log of a crashed primary cannot be read: which blocks it wrote last is not known")]
 pub struct LostLog;
 
-/// Applies a log to the bitmap. Only a primary writes before its peer has: the log of others names nothing that matters.
+/// Applies a log to the bitmap. Only a primary's log matters, because only a primary writes ahead of its peer.
 pub fn recover(found: &Superblock, layout: &Layout, log: &Replay) -> Result<Recovery, LostLog> {
     let was_primary = found.flags.has(Flags::PRIMARY);
     if was_primary && found.needs_recovery() && log.is_no_log() {
@@ -49,7 +49,7 @@ pub fn recover(found: &Superblock, layout: &Layout, log: &Replay) -> Result<Reco
         }
     }
     const { assert!(BLOCK_BYTES.is_multiple_of(EXTENT_BITMAP_BYTES)) };
-    // Once the superblock says that the log was applied, it may be torn.
+    // Once the superblock records that the log was applied, a torn log is harmless.
     recovery.steps.extend([Step::Flush, superblock(&clean, layout), Step::Flush]);
     recovery.steps.extend(blank_log(layout));
     recovery.steps.push(Step::Flush);

@@ -1,35 +1,35 @@
-//! The device has grown: internal metadata go to its new end.
+//! Moves internal metadata to the new end of a device that has grown.
 
 use thiserror::Error;
 
 use super::{COPY_BYTES_MAX, Step, blank_log, superblock};
 use crate::{BLOCK_BYTES, Flags, Layout, LayoutError, Place, Superblock};
 
-/// Why metadata cannot go to the new end.
+/// Why metadata cannot be moved to the new end.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum NoRoom {
-    /// The data would lose their end.
+    /// The data would be truncated.
     #[error(
         "a device of {device_bytes} bytes has room for {most} sectors of data beside its metadata, and they have {sectors}"
     )]
     Data {
         /// The new size.
         device_bytes: u64,
-        /// Sectors that it has room for.
+        /// The number of data sectors that would fit.
         most: u64,
-        /// Sectors that there are.
+        /// The current number of data sectors.
         sectors: u64,
     },
-    /// No device of that size has metadata.
+    /// Metadata is not possible on a device of this size.
     #[error(transparent)]
     Layout(#[from] LayoutError),
 }
 
-/// Moves internal metadata from where they were found to the end of a device that now has `device_bytes`. Their log was applied
-/// before. Gives where they are then.
+/// Moves internal metadata to the end of a device that now has `device_bytes`. The activity log must have been applied. Returns
+/// the new layout and the steps.
 ///
-/// Where both places overlap, there is a moment when neither has the whole bitmap. Before that a superblock says that all blocks are
-/// out of sync, so that a crash costs a full resync and no data.
+/// If the old and new locations overlap, there is a moment when neither has the whole bitmap. A superblock therefore first marks
+/// all blocks as out of sync, so that a crash costs a full resync but no data.
 pub fn relocate(found: &Superblock, old: &Layout, device_bytes: u64) -> Result<(Layout, Vec<Step>), NoRoom> {
     let new = Layout::new(Place::Internal, device_bytes, old.stripes)?;
     let most = new.data_sectors_max();
@@ -64,7 +64,7 @@ pub fn relocate(found: &Superblock, old: &Layout, device_bytes: u64) -> Result<(
     Ok((new, steps))
 }
 
-/// Copies in the order in which no part is overwritten before it was read.
+/// Copies in an order that never overwrites a part before it has been read.
 fn copy(from: u64, to: u64, len: u64) -> Vec<Step> {
     let part = |at: u64| Step::Copy { from: from + at, to: to + at, len: COPY_BYTES_MAX.min(len - at) };
     let mut parts: Vec<Step> = (0..len).step_by(COPY_BYTES_MAX as usize).map(part).collect();

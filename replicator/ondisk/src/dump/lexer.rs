@@ -1,15 +1,15 @@
-//! Words, numbers and signs of a dump.
+//! The tokenizer for dumps.
 
 use std::iter::Peekable;
 
-/// Bytes of a word.
+/// Maximum length of a word.
 const WORD_BYTES_MAX: usize = 80;
 
-/// A part of the text.
+/// A lexical token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Token {
     Word(String),
-    /// In quotation marks.
+    /// A quoted string.
     Text(String),
     Number(u64),
     /// Eight digits.
@@ -20,7 +20,7 @@ pub(super) enum Token {
     End,
 }
 
-/// The tokens of a text; `line` is where the last one was.
+/// Splits a text into tokens. `line` is the line of the last token.
 #[derive(Debug)]
 pub(super) struct Lexer<I: Iterator<Item = u8>> {
     bytes: Peekable<I>,
@@ -53,7 +53,7 @@ impl<I: Iterator<Item = u8>> Lexer<I> {
         }
     }
 
-    /// What is longer than any word loses its end.
+    /// Reads a word, and truncates it if it is longer than any valid word.
     fn word(&mut self, first: Option<u8>, is_more: impl Fn(u8) -> bool) -> String {
         let mut word: Vec<u8> = first.into_iter().collect();
         while let Some(byte) = self.bytes.next_if(|&b| is_more(b)) {

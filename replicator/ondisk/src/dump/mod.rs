@@ -1,4 +1,4 @@
-//! The text of `drbdmeta dump-md`.
+//! The text format of `drbdmeta dump-md`.
 
 mod lexer;
 mod read;
@@ -7,5 +7,5 @@ mod write;
 pub use read::{Dump, DumpError};
 pub use write::{Words, head};
 
-/// Stands in a dump whose activity log was not applied; such a one cannot be restored.
+/// Marks a dump whose activity log was not applied. Such a dump cannot be restored.
 const UNCLEAN: &str = "This_is_an_unclean_meta_data_dump._Don't_trust_the_bitmap.";

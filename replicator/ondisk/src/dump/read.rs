@@ -1,4 +1,4 @@
-//! Metadata from text.
+//! Parses a metadata dump.
 
 use std::fmt;
 
@@ -8,20 +8,20 @@ use super::UNCLEAN;
 use super::lexer::{Lexer, Token};
 use crate::{BLOCK_BYTES, Flags, LayoutError, Stripes, Superblock};
 
-/// Why a text is no dump that can be restored.
+/// Why a text is not a dump that can be restored.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DumpError {
-    /// Something else stands there.
+    /// A syntax error.
     #[error("Parse error in line {line}: {expected} expected, {found}")]
     Unexpected {
-        /// Where.
+        /// The line number.
         line: u64,
-        /// What would be right.
+        /// What was expected.
         expected: String,
-        /// What is there.
+        /// What was found.
         found: String,
     },
-    /// It is one of another version.
+    /// The dump has another format version.
     #[error("the dump is one of version '{0}', not of 'v08'")]
     Version(String),
     /// The activity log had not been applied.
@@ -29,20 +29,20 @@ pub enum DumpError {
         "line {0}: the dump was made before apply-al: blocks are missing in its bitmap. Run apply-al and dump again"
     )]
     Unclean(u64),
-    /// A bit stands for another number of bytes.
+    /// The bitmap has an unsupported granularity.
     #[error("line {line}: bm-byte-per-bit {found}; version 08 has 4096")]
     BytesPerBit {
-        /// Where.
+        /// The line number.
         line: u64,
-        /// What is there.
+        /// The bytes per bit in the dump.
         found: u64,
     },
-    /// No log is like that.
+    /// The activity log's stripes are invalid.
     #[error("line {line}: {source}")]
     Stripes {
-        /// Where.
+        /// The line number.
         line: u64,
-        /// Why.
+        /// The reason.
         source: LayoutError,
     },
 }
@@ -61,19 +61,19 @@ impl fmt::Display for Token {
     }
 }
 
-/// A dump that is being read. Its bitmap follows by [`Dump::next_words`].
+/// A dump that is being parsed. Read its bitmap with [`Dump::next_words`].
 #[derive(Debug)]
 pub struct Dump<I: Iterator<Item = u8>> {
-    /// What the superblock said.
+    /// The dumped superblock.
     pub superblock: Superblock,
-    /// How the activity log lay.
+    /// The stripes of the activity log.
     pub stripes: Stripes,
     lexer: Lexer<I>,
     is_over: bool,
 }
 
 impl<I: Iterator<Item = u8>> Dump<I> {
-    /// Reads all before the bitmap.
+    /// Parses everything before the bitmap.
     pub fn new(text: I) -> Result<Dump<I>, DumpError> {
         let mut dump = Dump {
             superblock: Superblock::default(),
@@ -128,7 +128,7 @@ impl<I: Iterator<Item = u8>> Dump<I> {
         self.sign('}')
     }
 
-    /// Up to the bitmap's name. Dumps of 8.3 have nothing there.
+    /// Parses the fields up to and including the `bm` keyword. Dumps from 8.3 lack these fields.
     fn since_8_4(&mut self) -> Result<(), DumpError> {
         let is_word = |token: &Token, name: &str| matches!(token, Token::Word(word) if word == name);
         let next = self.lexer.next();
@@ -148,7 +148,7 @@ impl<I: Iterator<Item = u8>> Dump<I> {
         self.keyword("bm")
     }
 
-    /// The next words of the bitmap: how many, and which. None at the end of the text.
+    /// The next run of bitmap words, as a count and a value. `None` at the end of the text.
     pub fn next_words(&mut self) -> Result<Option<(u64, u64)>, DumpError> {
         if self.is_over {
             return Ok(None);

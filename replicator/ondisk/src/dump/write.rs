@@ -1,18 +1,18 @@
-//! Metadata as text.
+//! Prints a metadata dump.
 
 use std::fmt::Write;
 
 use super::UNCLEAN;
 use crate::{BLOCK_BYTES, Layout, Superblock};
 
-/// Words of a line.
+/// Words per line.
 const LINE: usize = 4;
-/// After so many words the text says where it is.
+/// The interval, in words, between position comments.
 const MARK: u64 = 32;
-/// Kilobytes of the device that a word stands for.
+/// The KiB of the device that one word covers.
 const WORD_KIB: u64 = 256;
 
-/// All but the bitmap. `remark` are comments about the place of the metadata.
+/// Prints everything except the bitmap. `remark` holds comments about the metadata's location.
 pub fn head(found: &Superblock, layout: &Layout, remark: &str) -> String {
     let unclean = match found.needs_recovery() {
         true => format!("{UNCLEAN}\n# You should \"apply-al\" first, if you plan to restore this.\n\n"),
@@ -42,18 +42,18 @@ pub fn head(found: &Superblock, layout: &Layout, remark: &str) -> String {
     )
 }
 
-/// Writes the words of the bitmap, of which long runs are counted.
+/// Prints the bitmap's words, with long runs as repeat counts.
 #[derive(Debug, Default)]
 pub struct Words {
-    /// Words before what is kept.
+    /// The number of words printed so far.
     at: u64,
-    /// Lines of the same word, 0 or all bits, that were not written yet.
+    /// The pending run: its word, which is all zeroes or all ones, and its number of lines.
     run: Option<(u64, u64)>,
     bits: u64,
 }
 
 impl Words {
-    /// The text of a block of the bitmap, as far as it is known where runs end.
+    /// Prints a bitmap block, except for a run that may continue in the next block.
     pub fn block(&mut self, block: &[u8]) -> String {
         let mut text = String::new();
         for line in block.as_chunks::<{ 8 * LINE }>().0 {
@@ -110,7 +110,7 @@ impl Words {
         }
     }
 
-    /// The end of the text.
+    /// Prints the end of the dump.
     pub fn finish(mut self) -> String {
         let mut text = String::new();
         self.end_run(&mut text);

@@ -1,11 +1,11 @@
-//! Slots in the order of their last use, as a list within an array.
+//! An LRU list of slots, linked within an array.
 
 const NONE: u16 = u16::MAX;
 
-/// Some of the slots below its size, each once.
+/// An ordered subset of the slots. Each appears at most once.
 #[derive(Debug)]
 pub(super) struct Lru {
-    /// Before and after each slot; a slot that is not in the list has itself on both sides.
+    /// Each slot's predecessor and successor. A slot that is not in the list links to itself.
     links: Vec<(u16, u16)>,
     oldest: u16,
     newest: u16,
@@ -13,7 +13,7 @@ pub(super) struct Lru {
 }
 
 impl Lru {
-    /// All of `slots` slots, the highest first.
+    /// Creates a list of all `slots` slots, with the highest as the oldest.
     pub fn full(slots: u16) -> Lru {
         let links = (0..slots).map(|s| (s, s)).collect();
         let mut lru = Lru { links, oldest: NONE, newest: NONE, len: 0 };
@@ -29,7 +29,7 @@ impl Lru {
         self.links[usize::from(slot)] != (slot, slot)
     }
 
-    /// Makes it the newest.
+    /// Makes a slot the most recently used.
     pub fn push(&mut self, slot: u16) {
         self.remove(slot);
         self.links[usize::from(slot)] = (self.newest, NONE);

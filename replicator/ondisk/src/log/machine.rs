@@ -1,13 +1,13 @@
-//! The log of a running device: which extents are in it, and which writes wait for a transaction.
+//! The activity log of an attached device: which extents it contains, and which writes are waiting for a transaction.
 //!
 //! ```text
 //!   begin ─▶ in the log: go on
 //!        └─▶ waits ─▶ Step::Prepare (bitmap of what leaves) ─▶ Step::Write ─▶ granted
 //! ```
 //!
-//! There is one transaction at a time; what comes meanwhile shares the next one. A write gets all of its extents at once or none, in
-//! the order of arrival: writes that hold some and wait for others could wait for each other. Where the first one finds no slot that
-//! nobody uses, the others wait behind it, so that slots come free.
+//! Only one transaction is in flight, and writes that arrive meanwhile share the next one. A write gets all its extents or none,
+//! in order of arrival, because writes that held some extents while waiting for others could deadlock. If the first waiting write
+//! finds no idle slot, all others wait behind it so that slots become free.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
@@ -20,7 +20,7 @@ use super::{EXTENT_BLOCKS, SLOTS_MAX, SLOTS_MIN};
 use crate::Stripes;
 use crate::superblock::Block;
 
-/// Extents that follow each other.
+/// A range of consecutive extents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extents {
     first: u32,
@@ -28,7 +28,7 @@ pub struct Extents {
 }
 
 impl Extents {
-    /// Those that blocks of 4 KiB lie in; an empty range lies in that of its begin.
+    /// The extents that contain these 4 KiB blocks. An empty range maps to the extent of its start.
     pub fn of(blocks: &Range<u64>) -> Extents {
         let extent = |block: u64| u32::try_from(block / EXTENT_BLOCKS).unwrap_or(FREE - 1);
         Extents { first: extent(blocks.start), last: extent(blocks.end.saturating_sub(1).max(blocks.start)) }
@@ -43,26 +43,26 @@ impl Extents {
     }
 }
 
-/// Why a write cannot begin, or a log cannot be.
+/// Why a write cannot start, or a log cannot be created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum LogError {
-    /// Metadata could not be written: nothing may be written any more.
+    /// Metadata could not be written, so no further writes are allowed.
     #[error("the metadata could not be written: the disk has failed")]
     Failed,
     /// The write has to be split.
     #[error("a write over {count} extents of 4 MiB; at a time the activity log takes {most}")]
     TooLarge {
-        /// Extents of the write.
+        /// The number of extents that the write touches.
         count: usize,
-        /// How many would go.
+        /// The maximum.
         most: usize,
     },
-    /// No log has so many slots, or not on that many blocks.
+    /// The number of slots is out of range, or does not fit into the log's blocks.
     #[error("al-extents {asked}: {SLOTS_MIN} to {most} fit into this activity log")]
     Slots {
-        /// What was asked for.
+        /// The requested number.
         asked: u16,
-        /// What would go.
+        /// The maximum.
         most: u16,
     },
 }
@@ -71,34 +71,34 @@ pub enum LogError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Begun {
-    /// It goes on.
+    /// It proceeds.
     Go,
     /// It waits until it is [`Granted`].
     Wait,
 }
 
-/// The end of waiting.
+/// The result for a write that was waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Granted {
-    /// Which write.
+    /// The write's ID.
     pub id: u64,
-    /// Whether it may go on.
+    /// Whether it may proceed.
     pub result: Result<(), LogError>,
 }
 
-/// What is to be done next.
+/// The next step for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Have the bitmap of `leaving` extents on the medium, then call [`ActivityLog::prepared`].
+    /// Write the bitmap of the `leaving` extents to stable storage, then call [`ActivityLog::prepared`].
     Prepare {
-        /// Extents that the log will not name any more.
+        /// Extents that are evicted from the log.
         leaving: Vec<u32>,
-        /// Those that it will name.
+        /// Extents that are added to the log.
         joining: Vec<u32>,
     },
-    /// Have the block of this transaction on the medium, then call [`ActivityLog::written`].
+    /// Write this transaction's block to stable storage, then call [`ActivityLog::written`].
     Write {
-        /// The transaction's number, which says where the block belongs.
+        /// The transaction's number, which determines the block's offset.
         number: u32,
         /// Its block.
         block: Box<Block>,
@@ -107,11 +107,11 @@ pub enum Step {
 
 #[derive(Clone, Copy, Debug)]
 struct Slot {
-    /// What is in it.
+    /// The extent that is assigned to the slot.
     extent: u32,
-    /// What the log on the medium has in it.
+    /// The extent that the on-disk log has in the slot.
     logged: u32,
-    /// Writes that are under way.
+    /// The number of writes in flight.
     users: u32,
 }
 
@@ -123,7 +123,7 @@ enum Stage {
     Writing,
 }
 
-/// The transaction under way.
+/// The transaction in flight.
 #[derive(Debug)]
 struct Pending {
     stage: Stage,
@@ -136,15 +136,15 @@ struct Pending {
 enum Admission {
     /// They are in the log.
     Logged,
-    /// They will be with this transaction.
+    /// This transaction will add them.
     Joins,
     /// The transaction is full.
     NextTime,
-    /// There are not enough slots that nobody uses.
+    /// There are not enough idle slots.
     NoSlots,
 }
 
-/// See the module.
+/// The state machine that admits writes through the activity log.
 #[derive(Debug)]
 pub struct ActivityLog {
     slots: Vec<Slot>,
@@ -154,21 +154,21 @@ pub struct ActivityLog {
     waiting: VecDeque<(u64, Extents)>,
     granted: VecDeque<Granted>,
     pending: Option<Pending>,
-    /// The first one that waits found no slot.
+    /// The first waiting write found no idle slot.
     is_starving: bool,
     has_failed: bool,
-    /// Of the next transaction.
+    /// The number of the next transaction.
     number: u32,
-    /// Where numbers begin again, so that the ring stays one.
+    /// The value at which numbers wrap. It is a multiple of the ring size, so that the order of blocks is unbroken.
     numbers: u64,
     context: usize,
 }
 
 impl ActivityLog {
-    /// A log of `slots` extents on blocks that are blank.
+    /// Creates a log of `slots` extents. Its on-disk blocks must be blank.
     pub fn new(slots: u16, stripes: Stripes) -> Result<ActivityLog, LogError> {
         let ring = stripes.log_blocks();
-        // One block may be torn, the others have to name all slots.
+        // One block may be torn, so the others must cover all slots.
         let named = (ring as usize - 1) * CONTEXT_SLOTS;
         let most = u16::try_from(named).unwrap_or(u16::MAX).min(SLOTS_MAX);
         if !(SLOTS_MIN..=most).contains(&slots) {
@@ -194,13 +194,13 @@ impl ActivityLog {
         self.slots.len().min(UPDATES_MAX)
     }
 
-    /// Extents that somebody writes to, or whose writes are not durable on both sides yet.
+    /// The number of extents that have writes in flight, or writes that are not yet durable on both nodes.
     pub fn in_use(&self) -> usize {
         self.slots.len() - self.idle.len()
     }
 
-    /// A write that was given the name `id` wants to begin. Where it may go on, [`ActivityLog::end`] follows once it is durable here,
-    /// and the peer has it or the bitmap says that it has not.
+    /// Requests the extents for the write `id`. If the write proceeds, call [`ActivityLog::end`] once it is durable locally and
+    /// is either on the peer or marked in the bitmap.
     pub fn begin(&mut self, id: u64, extents: Extents) -> Result<Begun, LogError> {
         if self.has_failed {
             return Err(LogError::Failed);
@@ -217,7 +217,7 @@ impl ActivityLog {
         Ok(Begun::Wait)
     }
 
-    /// A write that went on has ended.
+    /// Releases the extents of a finished write.
     pub fn end(&mut self, extents: Extents) {
         for extent in extents.iter() {
             let Some(&slot) = self.by_extent.get(&extent) else { continue };
@@ -229,7 +229,7 @@ impl ActivityLog {
         }
     }
 
-    /// What is to be done now. To be asked after each other call.
+    /// The next step to perform. Call this after every other call.
     pub fn next_step(&mut self) -> Option<Step> {
         if self.pending.is_none() && !self.waiting.is_empty() {
             self.pending = self.gather();
@@ -250,7 +250,7 @@ impl ActivityLog {
         }
     }
 
-    /// The bitmap of what leaves is on the medium, or could not be written.
+    /// Completes the bitmap write for the evicted extents.
     pub fn prepared(&mut self, result: Result<(), LogError>) {
         match &mut self.pending {
             Some(pending) if pending.stage == Stage::Preparing && result.is_ok() => {
@@ -260,7 +260,7 @@ impl ActivityLog {
         }
     }
 
-    /// The block is on the medium, or could not be written.
+    /// Completes the write of a transaction's block.
     pub fn written(&mut self, result: Result<(), LogError>) {
         match self.pending.take() {
             Some(pending) if pending.stage == Stage::Writing && result.is_ok() => {
@@ -276,12 +276,12 @@ impl ActivityLog {
         }
     }
 
-    /// The next write that need not wait any more.
+    /// The next write whose wait has ended.
     pub fn next_granted(&mut self) -> Option<Granted> {
         self.granted.pop_front()
     }
 
-    /// Metadata could not be written: whatever waits ends, and nothing begins any more.
+    /// Handles a metadata write failure: fails all waiting writes and refuses new ones.
     pub fn fail(&mut self) {
         self.has_failed = true;
         let pending = self.pending.take().map(|p| p.writes).unwrap_or_default();
@@ -291,12 +291,12 @@ impl ActivityLog {
         self.granted.extend(ended);
     }
 
-    /// Whether a write to this extent is under way.
+    /// Whether a write to this extent is in flight.
     pub fn is_used(&self, extent: u32) -> bool {
         self.by_extent.get(&extent).is_some_and(|&slot| self.slots[usize::from(slot)].users > 0)
     }
 
-    /// Whether no write is under way and none waits.
+    /// Whether no write is in flight or waiting.
     pub fn is_quiet(&self) -> bool {
         self.idle.len() == self.slots.len() && self.waiting.is_empty() && self.pending.is_none()
     }
@@ -316,7 +316,7 @@ impl ActivityLog {
         }
     }
 
-    /// Takes from those who wait, in their order, what one transaction can have.
+    /// Admits waiting writes in order, as many as fit into one transaction.
     fn gather(&mut self) -> Option<Pending> {
         let mut pending =
             Pending { stage: Stage::Begun, updates: Vec::new(), leaving: Vec::new(), writes: Vec::new() };
@@ -351,7 +351,7 @@ impl ActivityLog {
         if missing > self.idle.len() - idle {
             return Admission::NoSlots;
         }
-        // First those that are there, so that they are not the ones that leave.
+        // Pin the extents that are present first, so that they are not evicted.
         extents.iter().for_each(|e| self.use_present(e));
         for extent in extents.iter() {
             if self.by_extent.contains_key(&extent) {

@@ -1,7 +1,7 @@
-//! The activity log: which extents of 4 MiB may have been written lately.
+//! The activity log, which records the 4 MiB extents that may have been written recently.
 //!
-//! Its blocks are transactions in a ring. A transaction puts extents into slots, and repeats what was in some other slots before it
-//! (the context), so that the last blocks of the ring say what is in all of them.
+//! Its blocks form a ring of transactions. A transaction assigns extents to slots and repeats the previous contents of some other
+//! slots (the context), so that the latest blocks together describe all slots.
 
 mod lru;
 mod machine;
@@ -14,11 +14,11 @@ pub use transaction::{CONTEXT_SLOTS, Damage, FREE, Record, Transaction, UPDATES_
 
 use crate::BLOCK_BYTES;
 
-/// Bytes of an extent.
+/// The size of an extent.
 pub const EXTENT_BYTES: u64 = 4 << 20;
-/// Blocks of an extent, each with a bit in the bitmap.
+/// Blocks per extent. Each has one bit in the bitmap.
 pub const EXTENT_BLOCKS: u64 = EXTENT_BYTES / BLOCK_BYTES;
-/// The fewest extents that a log may name.
+/// The minimum number of slots in a log.
 pub const SLOTS_MIN: u16 = 7;
-/// The most.
+/// The maximum number of slots in a log.
 pub const SLOTS_MAX: u16 = 65534;

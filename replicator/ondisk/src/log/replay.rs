@@ -1,4 +1,4 @@
-//! What the ring says after a crash.
+//! Replays the ring of transactions after a crash.
 
 use std::collections::BTreeSet;
 
@@ -9,23 +9,23 @@ use super::transaction::{FREE, Record, Transaction};
 pub struct Replay {
     /// Extents that may have been written.
     pub extents: BTreeSet<u32>,
-    /// Blocks that are transactions.
+    /// The number of blocks that hold transactions.
     pub transactions: usize,
-    /// Blocks that were never written to.
+    /// The number of blocks that were never written.
     pub blank: usize,
-    /// Blocks that say nothing: torn, or never of a log.
+    /// The number of invalid blocks, which are torn or were never part of a log.
     pub damaged: usize,
 }
 
 impl Replay {
-    /// Nothing of it is a log.
+    /// Whether no block is a valid log block.
     pub fn is_no_log(&self) -> bool {
         self.transactions + self.blank == 0
     }
 }
 
-/// Reads the blocks of a log, in any order. One block may be torn: its transaction did not end, and no write had begun that waited
-/// for it.
+/// Replays a log's blocks, given in any order. One block may be torn. Its transaction did not complete, so no write that waited
+/// for it had started.
 pub fn replay<'a>(blocks: impl IntoIterator<Item = &'a [u8]>) -> Replay {
     let mut found = Replay::default();
     let mut transactions = Vec::new();
@@ -37,7 +37,7 @@ pub fn replay<'a>(blocks: impl IntoIterator<Item = &'a [u8]>) -> Replay {
         }
     }
     found.transactions = transactions.len();
-    // The numbers go round: they are compared from one of them, which all others are near to.
+    // Transaction numbers wrap, so compare them relative to one of them. All others are close to it.
     let near = transactions.first().map_or(0, |t| t.number);
     transactions.sort_by_key(|t| t.number.wrapping_sub(near).cast_signed());
     let mut slots = vec![FREE; usize::from(u16::MAX) + 1];
@@ -59,7 +59,7 @@ mod tests {
     use crate::log::{CONTEXT_SLOTS, blank};
     use crate::superblock::Block;
 
-    /// Eight transactions: the ring went round once, and each put an extent into a slot of its own.
+    /// Eight transactions. The ring has wrapped once, and each put an extent into a different slot.
     fn ring() -> Vec<Block> {
         let block = |place: u32| {
             let number = if place < 3 { 8 + place } else { place };
@@ -85,7 +85,7 @@ mod tests {
             blocks[at][512..].fill(0);
             extents(&blocks)
         };
-        // As stock drbdmeta has it.
+        // The same results as stock drbdmeta.
         assert_eq!((torn(2), torn(1), torn(3)), ((vec![11], 1), (vec![10, 12, 17], 1), (vec![11, 12], 1)));
     }
 

@@ -6,16 +6,16 @@ use crate::BLOCK_BYTES;
 use crate::bytes::{put, u16_at, u32_at};
 use crate::superblock::Block;
 
-/// Slots that a transaction changes at most.
+/// Maximum number of slots that one transaction changes.
 pub const UPDATES_MAX: usize = 64;
-/// Slots that it repeats.
+/// The number of slots that a transaction repeats as context.
 pub const CONTEXT_SLOTS: usize = 919;
-/// In place of an extent: the slot has none.
+/// The extent number of an empty slot.
 pub const FREE: u32 = u32::MAX;
 
 const MAGIC: u32 = 0x69cb_65a2;
 const TYPE_UPDATE: u16 = 0;
-/// A block that was never written to.
+/// The type of a block that holds no transaction yet.
 const TYPE_BLANK: u16 = 0xffff;
 const CRC: usize = 8;
 const SLOTS: usize = 36;
@@ -23,53 +23,53 @@ const EXTENTS: usize = SLOTS + 2 * UPDATES_MAX;
 const CONTEXT: usize = EXTENTS + 4 * UPDATES_MAX;
 const _: () = assert!(CONTEXT + 4 * CONTEXT_SLOTS == BLOCK_BYTES as usize);
 
-/// A change of slots.
+/// An update of the log's slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
-    /// Its number: one more than the last one's, round a ring of 32 bits.
+    /// The sequence number, which wraps at 32 bits.
     pub number: u32,
-    /// Slots and what is in them now.
+    /// The changed slots with their new extents.
     pub updates: Vec<(u16, u32)>,
-    /// Slots of the log.
+    /// The total number of slots in the log.
     pub slots: u16,
     /// The first slot of the context.
     pub context_start: u16,
-    /// What was in the slots from there on before this transaction.
+    /// The contents of the slots from `context_start` on, before this transaction.
     pub context: Vec<u32>,
 }
 
-/// What a block says.
+/// The contents of a valid block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// Nothing yet.
+    /// The block holds no transaction yet.
     Blank,
     /// A transaction.
     Transaction(Transaction),
 }
 
-/// Why a block says nothing: it is torn, or it never was one.
+/// Why a block is invalid. It is torn, or was never a log block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Damage {
-    /// It has another magic number.
+    /// The magic number is wrong.
     #[error("no block of an activity log: the magic number is {0:#010x}")]
     Magic(u32),
-    /// It was not written whole.
+    /// The block was only partially written.
     #[error("checksum {found:#010x}, expected {expected:#010x}: the block was not written whole")]
     Checksum {
-        /// What it says.
+        /// The stored checksum.
         found: u32,
-        /// What would be right.
+        /// The computed checksum.
         expected: u32,
     },
-    /// It has a type that version 08 does not know.
+    /// The type is not defined in version 08.
     #[error("a block of type {0}")]
     Type(u16),
-    /// It changes more slots than it has room for.
+    /// The number of updates exceeds the block's capacity.
     #[error("{0} updates; a block has at most {UPDATES_MAX}")]
     Updates(u16),
 }
 
-/// A block of a new log.
+/// A blank block for a new log.
 pub fn blank() -> Block {
     let mut block = [0; BLOCK_BYTES as usize];
     put(&mut block, 12, &TYPE_BLANK.to_be_bytes());
@@ -83,7 +83,7 @@ fn seal(block: &mut Block) {
     put(block, CRC, &crc.to_be_bytes());
 }
 
-/// CRC32C from 0 without the final inversion, the field itself as zeroes.
+/// CRC32C with seed 0 and no final inversion. The checksum field counts as zeroes.
 fn checksum(block: &[u8]) -> u32 {
     let (before, after) = block.split_at(CRC.min(block.len()));
     let crc = crc32c::crc32c_append(u32::MAX, before);
@@ -92,7 +92,7 @@ fn checksum(block: &[u8]) -> u32 {
 }
 
 impl Transaction {
-    /// Its block. What exceeds the block's room is left out.
+    /// Encodes the block. Entries that exceed its capacity are dropped.
     pub fn encode(&self) -> Block {
         let mut block = [0xff; BLOCK_BYTES as usize];
         block[..SLOTS].fill(0);
@@ -113,7 +113,7 @@ impl Transaction {
         block
     }
 
-    /// Reads a block.
+    /// Decodes a block.
     pub fn decode(block: &[u8]) -> Result<Record, Damage> {
         if u32_at(block, 0) != MAGIC {
             return Err(Damage::Magic(u32_at(block, 0)));
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn blocks_are_those_of_drbd() {
         assert_eq!(checksum_of(&blank()), 0x709c_c651);
-        // What 8.4.11 wrote for the first write to extent 1, and its second transaction without any change.
+        // What DRBD 8.4.11 wrote for the first write to extent 1, and its second transaction, which has no updates.
         let first = Transaction {
             number: 0,
             updates: vec![(1236, 1)],

@@ -1,4 +1,4 @@
-//! Two connections out of those that both sides make.
+//! Selects the data and meta sockets from the connections that both nodes open.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,19 +9,19 @@ use replicator_wire::hello::HELLO_HEADER;
 
 use super::{Action, Config, Conn, about};
 
-/// Connections that have not said what they are; more are refused.
+/// Maximum number of connections that have not identified themselves. Further ones are refused.
 const NEWCOMERS_MAX: usize = 8;
 
-/// The connections that were found.
+/// The selected connections.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pair {
     pub data: Conn,
     pub meta: Conn,
-    /// The peer made the meta connection.
+    /// The peer opened the meta connection.
     pub meta_accepted: bool,
 }
 
-/// A connection of the peer before its first packet.
+/// An incoming connection whose first packet has not arrived.
 #[derive(Debug)]
 struct Newcomer {
     conn: Conn,
@@ -35,14 +35,14 @@ pub(super) struct Meeting {
     ping_timeout: Duration,
     settle: Duration,
     data: Option<Conn>,
-    /// With whether the peer made it.
+    /// The meta connection, and whether the peer opened it.
     meta: Option<(Conn, bool)>,
     newcomers: Vec<Newcomer>,
-    /// A connection of this side is on its way.
+    /// An outgoing connect is in flight.
     connecting: bool,
     /// When this side connects next.
     connect_at: Mono,
-    /// When both connections have been there for long enough.
+    /// When both connections will have been stable for long enough.
     settled_at: Mono,
 }
 
@@ -91,17 +91,17 @@ impl Meeting {
         }
     }
 
-    /// Both are there, or no more: the time that they have to stay begins.
+    /// Starts the settling timer if both connections exist, and cancels it otherwise.
     fn changed(&mut self, now: Mono) {
         self.settled_at = if self.is_complete() { now + self.settle } else { Mono::NEVER };
     }
 
-    /// The peer's connection is awaited for the usual time.
+    /// Waits about connect-int for the peer's connection.
     fn wait(&mut self, now: Mono, entropy: &mut dyn Entropy) {
         self.connect_at = now + about(self.connect_int, entropy);
     }
 
-    /// Both sides did the same at the same moment: one of them has to be first now.
+    /// Backs off randomly after both nodes did the same thing simultaneously, so that one goes first.
     fn back_off(&mut self, now: Mono, entropy: &mut dyn Entropy) {
         let most = self.ping_timeout.as_nanos() as u64 * 2;
         self.connect_at = now + Duration::from_nanos(entropy.below(most.max(1)));
@@ -162,7 +162,7 @@ impl Meeting {
         let given_up = match hello {
             Some(Hello::InitialData) => self.data.replace(conn),
             Some(Hello::InitialMeta) => self.meta.replace((conn, true)).map(|(old, _)| old),
-            // Whoever that is: it is not the peer that is awaited.
+            // This is not the expected peer.
             Some(Hello::Features(_)) | None => {
                 actions.push_back(Action::Close(conn));
                 return;
@@ -174,7 +174,7 @@ impl Meeting {
                 actions.push_back(Action::Close(old));
                 self.back_off(now, entropy);
             }
-            // The peer is there: no reason to wait with the other connection.
+            // The peer is reachable, so open the other connection immediately.
             None => self.connect_at = now,
         }
         self.connect_if_due(now, actions);
@@ -190,7 +190,7 @@ impl Meeting {
         }
     }
 
-    /// Does what is due; gives the connections once they have been there for long enough.
+    /// Runs the due timers. Returns the connections once they have been stable for long enough.
     pub(super) fn deadline(&mut self, now: Mono, actions: &mut VecDeque<Action>) -> Option<Pair> {
         let (silent, newcomers) =
             std::mem::take(&mut self.newcomers).into_iter().partition(|newcomer| newcomer.until <= now);

@@ -1,4 +1,4 @@
-//! How two nodes find each other: from nothing to two connections that both sides mean the same by.
+//! The connection handshake, which establishes the data and meta sockets between two nodes.
 //!
 //! ```text
 //!   [Meeting]     both sides connect and listen; a connection's first packet says whether it is the data or the meta socket
@@ -13,14 +13,14 @@
 //!   Outcome::Connected, or Outcome::Failed with what to do next
 //! ```
 //!
-//! Where both sides connect at the same moment, the first packets cross: each side takes the other's connection and gives up its own,
-//! so that none is left. Chance says who tries again first.
+//! If both nodes connect simultaneously, their first packets cross. Each node takes the other's connection and closes its own, so
+//! none is left. A random backoff decides which node retries first.
 //!
-//! Who accepted the meta socket resolves conflicts of two primaries later on.
+//! The node that accepted the meta socket later resolves write conflicts between two primaries.
 //!
-//! The machine is for one try. Its engine listens while it runs, gives it every connection that the peer's address makes, and does
-//! what [`Handshake::poll_action`] says. It reads from a connection no more than [`Handshake::room`], so that whatever follows the
-//! handshake is still in the socket for whoever comes next.
+//! The state machine handles one attempt. While it runs, the engine listens, passes it every connection from the peer's address,
+//! and executes what [`Handshake::poll_action`] returns. The engine reads at most [`Handshake::room`] bytes from a connection, so
+//! that whatever follows the handshake stays in the socket for the next reader.
 
 mod meeting;
 mod reason;
@@ -43,55 +43,56 @@ pub use reason::{Next, Reason};
 pub use settings::Mismatch;
 use talk::{Step, Talk};
 
-/// A TCP connection, as the engine calls it. No two of one handshake have the same name.
+/// The engine's ID for a TCP connection. It is unique within one handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Conn(pub u64);
 
-/// What this side brings.
+/// This node's handshake parameters.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// What it can speak.
+    /// The supported versions and features.
     pub offer: Offer,
-    /// What has to be alike.
+    /// The settings that must match the peer's.
     pub settings: ProtocolSettings,
     /// cram-hmac-alg and shared-secret.
     pub secret: Option<SharedSecret>,
-    /// ping-timeout. An answer to a packet may take four times as long.
+    /// ping-timeout. The reply to a packet may take four times as long.
     pub ping_timeout: Duration,
-    /// socket-check-timeout: how long both connections have to stay before they count; ping-timeout where it is 0.
+    /// socket-check-timeout: how long both connections must stay open before they are used. 0 means ping-timeout.
     pub socket_check_timeout: Duration,
-    /// connect-int: how long this side waits for the peer's connection before it tries its own again.
+    /// connect-int: how long this node waits for the peer's connection before it connects again.
     pub connect_int: Duration,
 }
 
-/// What the engine has to do, in this order. What is for a connection that ended meanwhile is for nobody.
+/// An action for the engine to perform, in order. Actions for a connection that has since closed are ignored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Connect to the peer; [`Handshake::handle_connected`] or [`Handshake::handle_connect_failed`] tells how it went.
+    /// Connect to the peer, then call [`Handshake::handle_connected`] or [`Handshake::handle_connect_failed`].
     Connect,
     /// Send these bytes.
     Send(Conn, Vec<u8>),
-    /// Close it after what was sent. The peer has to get that: read what it still sends, or the kernel resets the connection.
+    /// Close the connection after sending the queued data. The peer must receive that data, so keep reading from it, or the
+    /// kernel resets the connection.
     Close(Conn),
-    /// This is the end. There is nothing more to tell to this machine.
+    /// The handshake has finished and takes no more input.
     Done(Outcome),
 }
 
-/// How it ended.
+/// The result of a handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Both sides agree. The connections belong to the engine now.
+    /// The nodes agree. The connections now belong to the engine.
     Connected(Box<Connected>),
-    /// They do not. All connections are closed.
+    /// The handshake failed, and all connections are closed.
     Failed {
-        /// Why.
+        /// The reason.
         reason: Reason,
-        /// What to do about it.
+        /// What to do next.
         next: Next,
     },
 }
 
-/// Two connections and what was agreed on.
+/// The two connections and their negotiated parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connected {
     /// The data socket. SYNC_PARAM, SIZES, UUIDS and STATE of each volume come next.
@@ -100,13 +101,13 @@ pub struct Connected {
     pub meta: Conn,
     /// Version and features.
     pub agreed: Agreed,
-    /// For packets that this side sends; it has the form of their headers too.
+    /// The format of outgoing packets, including their headers.
     pub sends: Dialect,
-    /// For packets of the peer.
+    /// The format of incoming packets.
     pub receives: Dialect,
-    /// This side accepted the meta socket: of two writes that meet, it says which one stays.
+    /// This node accepted the meta socket, so it resolves conflicts between concurrent writes.
     pub resolves_conflicts: bool,
-    /// What the peer said, with its wishes for this connection.
+    /// The peer's settings, including its flags for this connection.
     pub peer: ProtocolSettings,
 }
 
@@ -117,13 +118,13 @@ enum Stage {
         pair: Pair,
         talk: Talk,
         until: Mono,
-        /// The meta socket ended. Why may still be on its way on the data socket.
+        /// The meta socket has closed. The reason may still arrive on the data socket.
         broken: bool,
     },
     Over,
 }
 
-/// See the module.
+/// The state machine for one connection attempt.
 #[derive(Debug)]
 pub struct Handshake {
     config: Config,
@@ -133,7 +134,7 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    /// Begins: this side connects at once.
+    /// Starts a handshake. This node connects immediately.
     pub fn new(now: Mono, config: Config) -> Handshake {
         let name = config.settings.integrity;
         let integrity = Algorithm::from_name(name.as_str());
@@ -152,7 +153,7 @@ impl Handshake {
         self.actions.pop_front()
     }
 
-    /// When [`Handshake::handle_deadline`] wants to be called.
+    /// When to call [`Handshake::handle_deadline`].
     pub fn next_deadline(&self) -> Mono {
         match &self.stage {
             Stage::Meeting(meeting) => meeting.next_deadline(),
@@ -161,7 +162,8 @@ impl Handshake {
         }
     }
 
-    /// How many bytes of a connection are wanted now. With 0, the engine leaves them in the socket and looks for its end alone.
+    /// How many bytes to read from a connection now. If it is 0, the engine leaves data in the socket and only watches for the
+    /// connection to close.
     pub fn room(&self, conn: Conn) -> usize {
         match &self.stage {
             Stage::Meeting(meeting) => meeting.room(conn),
@@ -170,7 +172,7 @@ impl Handshake {
         }
     }
 
-    /// The connection that [`Action::Connect`] asked for is there.
+    /// The connection that [`Action::Connect`] requested is established.
     pub fn handle_connected(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: Conn) {
         match &mut self.stage {
             Stage::Meeting(meeting) => meeting.connected(now, entropy, conn, &mut self.actions),
@@ -178,14 +180,14 @@ impl Handshake {
         }
     }
 
-    /// The connection that [`Action::Connect`] asked for could not be made.
+    /// The connection that [`Action::Connect`] requested has failed.
     pub fn handle_connect_failed(&mut self, now: Mono, entropy: &mut dyn Entropy) {
         if let Stage::Meeting(meeting) = &mut self.stage {
             meeting.connect_failed(now, entropy);
         }
     }
 
-    /// The peer made a connection.
+    /// Handles an incoming connection from the peer.
     pub fn handle_accepted(&mut self, now: Mono, conn: Conn) {
         match &mut self.stage {
             Stage::Meeting(meeting) => meeting.accepted(now, conn, &mut self.actions),
@@ -193,7 +195,7 @@ impl Handshake {
         }
     }
 
-    /// Bytes of a connection, no more than its [`Handshake::room`].
+    /// Handles received bytes, at most the connection's [`Handshake::room`].
     pub fn handle_received(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: Conn, bytes: &[u8]) {
         debug_assert!(bytes.len() <= self.room(conn), "{} bytes of {conn:?}", bytes.len());
         match &mut self.stage {
@@ -209,8 +211,7 @@ impl Handshake {
         }
     }
 
-    /// A connection ended, or failed, and is no more. Bytes that came before its end are given first, as far as there is room for
-    /// them.
+    /// Handles a connection that has closed or failed. Deliver the bytes received before that first, as far as they are wanted.
     pub fn handle_closed(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: Conn) {
         match &mut self.stage {
             Stage::Meeting(meeting) => meeting.closed(now, entropy, conn),
@@ -227,7 +228,7 @@ impl Handshake {
         }
     }
 
-    /// [`Handshake::next_deadline`] is there.
+    /// Call this when [`Handshake::next_deadline`] is reached.
     pub fn handle_deadline(&mut self, now: Mono, entropy: &mut dyn Entropy) {
         match &mut self.stage {
             Stage::Meeting(meeting) => {
@@ -247,7 +248,7 @@ impl Handshake {
         }
     }
 
-    /// The user wants no connection any more: all that there are get closed.
+    /// Aborts the handshake and closes all its connections.
     pub fn handle_disconnect(&mut self) {
         self.close_all();
     }
@@ -268,7 +269,7 @@ impl Handshake {
                     meta: pair.meta,
                     agreed,
                     sends: dialect,
-                    // The names were compared: the peer's digests are made as this side's.
+                    // The algorithm names were compared, so the peer uses the same digest.
                     receives: dialect,
                     resolves_conflicts: pair.meta_accepted,
                     peer,
@@ -301,7 +302,7 @@ impl Handshake {
     }
 }
 
-/// A seventh more or less, so that two sides do not keep step.
+/// Adds a jitter of up to a seventh in either direction, so that the nodes do not stay in lockstep.
 fn about(time: Duration, entropy: &mut dyn Entropy) -> Duration {
     let seventh = time / 7;
     time - seventh + Duration::from_nanos(entropy.below(seventh.as_nanos() as u64 * 2 + 1))

@@ -1,4 +1,4 @@
-//! Why two nodes did not come together, and what to do about it.
+//! Why a handshake failed, and what to do next.
 
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use super::Mismatch;
 /// What to do after a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Begin anew after that time.
+    /// Retry after this delay.
     TryAgain(Duration),
-    /// Nothing, before somebody changes a configuration: it would fail for ever.
+    /// Stop, because every attempt would fail until a configuration changes.
     StandAlone,
 }
 
@@ -23,61 +23,61 @@ pub enum Reason {
     /// A connection ended.
     #[error("the connection ended while the peer's {0} was awaited")]
     Closed(&'static str),
-    /// The peer says nothing.
+    /// The peer did not respond in time.
     #[error("the peer did not send its {0} in time")]
     Silent(&'static str),
-    /// The versions do not meet.
+    /// The nodes have no protocol version in common.
     #[error("this side speaks versions {}-{}, the peer {}-{}", ours.0, ours.1, theirs.0, theirs.1)]
     Versions {
-        /// Lowest and highest here.
+        /// This node's lowest and highest version.
         ours: (u32, u32),
-        /// Lowest and highest there.
+        /// The peer's lowest and highest version.
         theirs: (u32, u32),
     },
-    /// The peer's first words make no sense.
+    /// The peer's first packet is malformed.
     #[error(transparent)]
     Hello(#[from] HelloError),
-    /// A packet makes no sense.
+    /// A packet is malformed.
     #[error(transparent)]
     Wire(#[from] WireError),
-    /// The peer speaks out of turn.
+    /// The peer sent a packet out of order.
     #[error("the peer sent {found} in place of {awaited}")]
     Unexpected {
-        /// What it sent.
+        /// The packet that it sent.
         found: Command,
-        /// What would be right.
+        /// The expected packet.
         awaited: &'static str,
     },
-    /// This side wants a secret and the peer knows of none.
+    /// This node requires a secret, but the peer has none.
     #[error("the peer has no shared-secret, and this side asks for one")]
     PeerWithoutSecret,
-    /// The peer wants a secret and this side has none.
+    /// The peer requires a secret, but this node has none.
     #[error("the peer asks for a shared-secret, and this side has none")]
     SecretWanted,
     /// The secret is wrong.
     #[error(transparent)]
     Auth(#[from] AuthError),
-    /// Something is not alike.
+    /// A setting differs between the nodes.
     #[error(transparent)]
     Settings(#[from] Mismatch),
-    /// The configuration names an algorithm that does not exist here.
+    /// The configuration names an unsupported algorithm.
     #[error(
         "data-integrity-alg {0}: one of crc32c, md5, sha1, sha224, sha256, sha384 and sha512 would be right"
     )]
     Integrity(String),
-    /// The peer is too old to do nothing.
+    /// The peer is too old to support a dry run.
     #[error("a dry run needs version 92, and version {0} was agreed on")]
     DryRun(Version),
 }
 
 impl Reason {
-    /// Whether it stays so until somebody changes a configuration. As with DRBD, who finds what it cannot accept stops; who is
-    /// refused tries again, so that a change on the other side is enough.
+    /// Whether the failure persists until a configuration changes. As in DRBD, the node that finds something unacceptable stops.
+    /// The refused node retries, so that a change on the other side is enough.
     pub fn is_final(&self) -> bool {
         match self {
             Reason::Closed(_) | Reason::Silent(_) | Reason::SecretWanted | Reason::Unexpected { .. } => false,
             Reason::Hello(error) => !matches!(error, HelloError::Magic(_)),
-            // A value that is not known here is a setting that differs.
+            // An unknown value means that a setting differs.
             Reason::Wire(error) => {
                 matches!(error, WireError::Field { command: Command::Protocol, .. })
             }

@@ -1,4 +1,4 @@
-//! What has to be alike on both sides, compared.
+//! Compares the settings that must match on both nodes.
 
 use replicator_wire::packet::{ConnectFlags, ProtocolSettings};
 
@@ -6,11 +6,11 @@ use replicator_wire::packet::{ConnectFlags, ProtocolSettings};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{option} is {ours} here and {theirs} on the peer")]
 pub struct Mismatch {
-    /// Its name in configurations.
+    /// Its name in drbd.conf.
     pub option: &'static str,
-    /// Its value here.
+    /// Its value on this node.
     pub ours: String,
-    /// Its value there, in the words of this side.
+    /// Its value on the peer, from this node's point of view.
     pub theirs: String,
 }
 
@@ -18,9 +18,9 @@ fn yes(value: bool) -> &'static str {
     if value { "yes" } else { "no" }
 }
 
-/// Names the first option that differs.
+/// Reports the first option that differs.
 pub(super) fn compare(ours: &ProtocolSettings, theirs: &ProtocolSettings) -> Result<(), Mismatch> {
-    // A node that is to lose its data after a split brain is the other one from there.
+    // `discard-local` on the peer means `discard-remote` here, and vice versa.
     let after_sb_0pri = theirs.after_sb_0pri.mirrored();
     let discard = |settings: &ProtocolSettings| settings.flags.has(ConnectFlags::DISCARD_MY_DATA);
     let options = [
@@ -35,7 +35,7 @@ pub(super) fn compare(ours: &ProtocolSettings, theirs: &ProtocolSettings) -> Res
         let option = "discard-my-data";
         return Err(Mismatch { option, ours: yes(true).to_owned(), theirs: "yes as well".to_owned() });
     }
-    // Who has it for a migration alone gives it up where the other one does not have it.
+    // A node that allows two primaries only for a migration drops that if the other node does not allow them.
     let lends = |one: &ProtocolSettings| one.two_primaries && one.flags.has(ConnectFlags::LENT);
     let is_lent = lends(ours) || lends(theirs);
     let differs = |(option, ours, theirs): &(&str, String, String)| {

@@ -1,4 +1,4 @@
-//! What is said on the data socket before devices are introduced.
+//! The exchange on the data socket before the volumes are introduced.
 
 use base::Entropy;
 use replicator_wire::auth::Challenge;
@@ -8,17 +8,17 @@ use replicator_wire::{Command, DataPacket, Dialect, Frame, Head, Hello, Socket};
 
 use super::{Config, Reason, settings};
 
-/// Bytes of FEATURES.
+/// The size of the FEATURES packet.
 const FEATURES_BYTES: usize = 80;
 
-/// What follows from some bytes.
+/// The result of processing received bytes.
 #[derive(Debug)]
 pub(super) enum Step {
-    /// The packet is not whole.
+    /// The packet is incomplete.
     More,
-    /// These packets go out.
+    /// Send these packets.
     Send(Vec<Vec<u8>>),
-    /// All is said.
+    /// The exchange is complete.
     Done(Agreed, ProtocolSettings),
 }
 
@@ -30,12 +30,12 @@ enum Turn {
     Protocol(Agreed),
 }
 
-/// Whose turn it is, and what came of the next packet.
+/// The state of the exchange, with the received part of the next packet.
 #[derive(Debug)]
 pub(super) struct Talk {
     turn: Turn,
     bytes: Vec<u8>,
-    /// How long the packet is, as far as that is known.
+    /// The packet's length, as far as it is known.
     wanted: usize,
 }
 
@@ -52,7 +52,7 @@ impl Talk {
         self.wanted.saturating_sub(self.bytes.len())
     }
 
-    /// The packet whose turn it is.
+    /// The name of the expected packet.
     pub(super) fn awaited(&self) -> &'static str {
         match self.turn {
             Turn::Features => "FEATURES",
@@ -118,7 +118,7 @@ impl Talk {
         Ok(step)
     }
 
-    /// Refuses a packet by its header: what follows it is not worth the wait.
+    /// Rejects an unexpected packet by its header, without waiting for the rest.
     fn in_turn(&self, found: Command) -> Result<(), Reason> {
         match (&self.turn, found) {
             (Turn::Challenge(..), Command::AuthChallenge)
@@ -133,7 +133,7 @@ impl Talk {
 
 fn features(config: &Config, entropy: &mut dyn Entropy, hello: &Hello) -> Result<(Turn, Step), Reason> {
     let Hello::Features(theirs) = hello else {
-        // The peer began anew on a connection that was in use.
+        // The peer restarted its handshake on a connection that was in use.
         return Err(Reason::Closed("FEATURES"));
     };
     let ours = &config.offer;
