@@ -1,5 +1,5 @@
-//! A connection that ends in order: the other side hears of it first, and a node that goes on without this one knows that its data are
-//! old from now on. So nobody freezes, and nobody is fenced, because a node is shut down.
+//! Graceful disconnect. The peer is notified first, and a node that will be left behind learns that its data is outdated from
+//! then on. Shutting down a node therefore causes neither suspended I/O nor fencing.
 
 use replicator_wire::state::StateAnswer;
 use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, MetaPacket, Role, StateChange};
@@ -7,10 +7,10 @@ use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, MetaPacket
 use crate::api::{Cx, Event, HangUp, Output};
 use crate::resource::Resource;
 
-/// What was agreed on for the end of a connection.
+/// The agreed terms of a disconnect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Parting {
-    /// This node's data, or the peer's, are old afterwards.
+    /// This node's data is outdated afterwards. `outdates_peer` is the same for the peer's data.
     pub outdates_own: bool,
     pub outdates_peer: bool,
 }
@@ -34,7 +34,7 @@ impl Parting {
 }
 
 impl Resource {
-    /// Ends the connection in agreement with the peer. [`Event::Parted`] follows, and [`HangUp::Asked`] where it agreed.
+    /// Disconnects with the peer's consent. [`Event::Parted`] follows, and [`HangUp::Asked`] if the peer agreed.
     pub fn part(&mut self, _: &mut Cx<'_>) {
         if !self.is_connected() {
             return self.tell_parted(Ok(()));
@@ -45,7 +45,7 @@ impl Resource {
         let plain = Parting::default();
         let parting = match self.may_part(plain) {
             Ok(()) => plain,
-            // A primary that fences wants to know that the other one will not go on with old data.
+            // A primary with a fencing policy must be sure that the peer will not continue with stale data.
             Err(StateAnswer::PRIMARY_NOP) => Parting { outdates_peer: true, ..plain },
             Err(answer) => return self.tell_parted(Err(answer)),
         };
@@ -57,14 +57,15 @@ impl Resource {
             return self.tell_parted(Err(answer));
         }
         self.asked_to_part = Some(parting);
-        // Without an answer the peer may have agreed all the same, or may never have heard of it: only this node's data are old then.
+        // If no reply arrives, the peer may have agreed or may never have received the request. In that case, only this node's
+        // data can be marked as outdated.
         self.agree_to_part(Parting { outdates_peer: false, ..parting });
-        // DRBD's would take it for a wish.
+        // Omit the role for a DRBD peer, which would take it as a promotion request.
         let role = (self.is_returning() && !self.is_with_drbd()).then_some(Role::Primary);
         self.ask_for_connection(StateChange { role, ..parting.change() });
     }
 
-    /// Old peers are asked, and answer, as for a volume's state.
+    /// Old peers use the packets for a volume's state change, in both directions.
     fn ask_for_connection(&mut self, change: StateChange) {
         let packet = if self.names_connection() { DataPacket::ConnStChgReq } else { DataPacket::StateChgReq };
         self.put(Output::Data { volume: 0, packet: packet(change), payload: block::Bufs::new() });
@@ -76,18 +77,18 @@ impl Resource {
         self.put(Output::Meta { volume: 0, packet: packet(answer) });
     }
 
-    /// Whether a change that was asked for as a volume's state is about the end of the connection.
+    /// Whether a volume state change request from an old peer is really about disconnecting.
     pub(crate) fn is_about_connection(&self, change: &StateChange) -> bool {
         let ends = matches!(change.connection, Some(Conn::TearDown | Conn::Disconnecting | Conn::Connected));
         ends && !self.names_connection()
     }
 
-    /// The same for an answer.
+    /// Whether a volume state change reply from an old peer is really about disconnecting.
     pub(crate) fn awaits_parting_answer(&self) -> bool {
         (self.asked_to_part.is_some() || self.is_calling_off) && !self.names_connection()
     }
 
-    /// The peer agreed to what cannot be any more.
+    /// Cancels a disconnect that the peer has granted but that is no longer possible.
     fn call_off(&mut self) {
         self.stay();
         self.is_calling_off = true;
@@ -99,7 +100,7 @@ impl Resource {
         self.put(Output::Event { volume: 0, event: Event::Parted(answer) });
     }
 
-    /// The peer answered.
+    /// Handles the peer's reply to a disconnect request.
     pub(crate) fn take_parting_answer(&mut self, answer: StateAnswer) {
         if std::mem::take(&mut self.is_calling_off) {
             return;
@@ -109,7 +110,7 @@ impl Resource {
             return self.put(Output::HangUp(HangUp::Broken(why)));
         };
         if answer.is_granted() {
-            // Both may have come to something else meanwhile.
+            // Check again, because the state may have changed in the meantime.
             return match self.may_part(parting) {
                 Ok(()) => {
                     self.agree_to_part(parting);
@@ -128,20 +129,20 @@ impl Resource {
         self.stay();
         let fences = matches!(answer, StateAnswer::PRIMARY_NOP | StateAnswer::FAILED_BY_PEER);
         if fences && parting == Parting::default() {
-            // The peer is a primary that wants to know that this node will not go on with old data.
+            // The peer is a primary that must be sure that this node will not continue with stale data.
             return self.ask_to_part(Parting { outdates_own: true, ..parting });
         }
         let cannot_outdate =
             fences || matches!(answer, StateAnswer::IS_DISKLESS | StateAnswer::LOWER_THAN_OUTDATED);
         if cannot_outdate && self.lacks_a_disk() {
-            // As in DRBD, a node without a disk leaves without agreement, and the primary fences it like any lost peer.
+            // As in DRBD, a diskless node leaves without consent, and the primary fences it like any lost peer.
             self.tell_parted(Ok(()));
             return self.put(Output::HangUp(HangUp::Asked));
         }
         self.tell_parted(Err(answer));
     }
 
-    /// The peer wants to end the connection.
+    /// Handles the peer's disconnect request.
     pub(crate) fn take_parting(&mut self, change: StateChange) {
         let change = change.mirrored();
         if change.connection == Some(Conn::Connected) {

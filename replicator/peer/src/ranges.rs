@@ -1,26 +1,26 @@
-//! What is under way where on a device, and what waits for it.
+//! Range locks for the requests in flight on a device.
 //!
-//! Of two that exclude each other and overlap, the one that came first goes first; what does not overlap is not held up.
+//! If two conflicting requests overlap, the earlier one goes first. Requests that do not overlap are not delayed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-/// What uses a range.
+/// The kind of request that locks a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Use {
-    /// A read of this node's user, which must not see a write that the peer's users do not see yet.
+    /// A local application read. It must not see a write that the peer's applications cannot see yet.
     Read,
-    /// The same, answered by the peer, where it stands behind the peer's writes already.
+    /// A local read that the peer serves. On the peer, it is already ordered after the peer's writes.
     ReadThere,
-    /// A write of this node's user.
+    /// A local application write.
     Write,
-    /// The same, after the peer's write to the same blocks was preferred: it makes way for that, and for nothing else.
+    /// A local write that lost a conflict with a peer write to the same blocks. It yields to that write and to nothing else.
     Yielding,
-    /// A write of the peer's.
+    /// A write from the peer.
     PeerWrite,
-    /// The peer was asked for newer data.
+    /// Newer data has been requested from the peer.
     Asked,
-    /// Newer data are being written, or read for the peer.
+    /// Resync data is being written, or read for the peer.
     Resync,
 }
 
@@ -29,18 +29,18 @@ impl Use {
     const fn excludes(self, new: Use) -> bool {
         match (self, new) {
             (Use::Read | Use::ReadThere, Use::Read) => false,
-            // The peer answers once that write is over.
+            // The peer replies to the read only after that write has completed.
             (Use::ReadThere, Use::PeerWrite) => false,
             (Use::Yielding, Use::PeerWrite) => false,
-            // What the peer sent before it read what it was asked for.
+            // These are writes that the peer sent before it read the requested blocks.
             (Use::Asked, Use::PeerWrite | Use::Resync) => false,
             (Use::Asked, Use::Read) => false,
             _ => true,
         }
     }
 
-    /// Whether a `new` use has to stand behind this one, which still waits. The peer's writes do not stand behind this node's: the
-    /// peer does not know of them yet.
+    /// Whether a `new` use must queue behind this one, which is still waiting. Peer writes do not queue behind local requests,
+    /// because the peer does not know of those yet.
     const fn precedes(self, new: Use) -> bool {
         match (self, new) {
             (Use::Write | Use::Read, Use::PeerWrite) => false,
@@ -49,7 +49,7 @@ impl Use {
     }
 }
 
-/// Names a use of a range.
+/// Identifies a range lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
@@ -66,12 +66,12 @@ struct Waiting {
     usage: Use,
 }
 
-/// See the module.
+/// A device's held and waiting range locks.
 #[derive(Debug, Default)]
 pub struct Ranges {
     held: BTreeMap<(u64, Token), Held>,
     waiting: VecDeque<Waiting>,
-    /// No range that is held is longer; as small as it can be only when nothing is.
+    /// An upper bound on the length of the held ranges. It is reset only when none is held.
     longest: u64,
 }
 
@@ -80,7 +80,7 @@ fn overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
 }
 
 impl Ranges {
-    /// Takes a range, or waits for it: then [`Ranges::next_ready`] gives its token later.
+    /// Locks a range, or queues for it and returns false. In that case, [`Ranges::next_ready`] returns the token later.
     pub fn take(&mut self, token: Token, range: Range<u64>, usage: Use) -> bool {
         let behind = |w: &Waiting| overlap(&w.range, &range) && w.usage.precedes(usage);
         if self.is_free(&range, usage) && !self.waiting.iter().any(behind) {
@@ -91,7 +91,7 @@ impl Ranges {
         false
     }
 
-    /// Gives a range back, or gives up waiting.
+    /// Releases a range, or cancels the wait for it.
     pub fn release(&mut self, token: Token, start: u64) {
         if self.held.remove(&(start, token)).is_none() {
             self.waiting.retain(|w| w.token != token);
@@ -101,19 +101,19 @@ impl Ranges {
         }
     }
 
-    /// Uses a range that is held for something else.
+    /// Changes the use of a held range.
     pub fn change(&mut self, token: Token, start: u64, usage: Use) {
         if let Some(held) = self.held.get_mut(&(start, token)) {
             held.usage = usage;
         }
     }
 
-    /// The next one that waited and has its range now. To be asked after ranges were given back or changed.
+    /// Grants the next waiting lock that has become free. Call this after ranges were released or changed.
     pub fn next_ready(&mut self) -> Option<Token> {
         let index = (0..self.waiting.len()).find(|&i| {
             let one = &self.waiting[i];
             let behind = |w: &Waiting| overlap(&w.range, &one.range) && w.usage.precedes(one.usage);
-            // The peer has sent its write already. Were this node's to go first, each would wait for the other one.
+            // The peer has already sent its write. If the local write went first, each would wait for the other.
             let yields = |w: &Waiting| {
                 (w.usage, one.usage) == (Use::PeerWrite, Use::Write) && overlap(&w.range, &one.range)
             };
@@ -126,7 +126,7 @@ impl Ranges {
         Some(token)
     }
 
-    /// Those that hold a part of `range`.
+    /// The locks that overlap `range`.
     pub fn holders(&self, range: &Range<u64>) -> impl Iterator<Item = (Token, Range<u64>, Use)> {
         let (from, to) = (range.start.saturating_sub(self.longest), range.end);
         let start = range.start;
@@ -136,7 +136,7 @@ impl Ranges {
             .map(|(&(at, token), held)| (token, at..held.end, held.usage))
     }
 
-    /// Whether something that waits overlaps `range` and is used in that way.
+    /// Whether a waiting lock of the kind `usage` overlaps `range`.
     pub fn awaits(&self, range: &Range<u64>, usage: Use) -> bool {
         self.waiting.iter().any(|w| w.usage == usage && overlap(&w.range, range))
     }

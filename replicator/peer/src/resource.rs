@@ -20,58 +20,58 @@ use crate::line::Line;
 use crate::parting::Parting;
 use crate::volume::{Change, Differing, Env, HAS_HEARD, Volume, Wants, Wish};
 
-/// A read that is asked for its answer alone. No user's read has this name.
+/// The ID of a probe read, of which only the reply matters. No application read has this ID.
 const QUESTION: BlockId = BlockId::from_u64(0);
 
-/// See the module.
+/// The state machine of one resource.
 ///
-/// Methods stand in four classes: what is known (`state`, `uuids` ...), what an admin or a user wants (`attach`, `submit`, `promote`
-/// ...), what happened (`connected`, `received`, `disk_done` ...), and [`Resource::poll_output`], to be asked after each of the others
-/// until it has nothing.
+/// Its methods fall into four groups: queries (`state`, `uuids` ...), administrator and application requests (`attach`, `submit`,
+/// `promote` ...), events (`connected`, `received`, `disk_done` ...), and [`Resource::poll_output`]. Call the last after each of
+/// the others, until it returns `None`.
 #[derive(Default)]
 pub struct Resource {
     volumes: BTreeMap<u16, Volume>,
     line: Option<Line>,
-    /// ko-count and timeout: how long the peer may leave requests without any answer.
+    /// ko-count times timeout: how long the peer may leave all requests unanswered.
     patience: Option<Duration>,
     out: VecDeque<Output>,
-    /// How the connection ends, if that was agreed on.
+    /// The terms of a graceful disconnect, if one was agreed.
     pub(crate) parting: Option<Parting>,
     pub(crate) asked_to_part: Option<Parting>,
     pub(crate) is_calling_off: bool,
 }
 
 impl Resource {
-    /// One without volumes.
+    /// Creates a resource without volumes.
     pub fn new() -> Resource {
         Resource::default()
     }
 
-    /// Adds a volume, still without a disk.
+    /// Adds a diskless volume.
     pub fn add(&mut self, config: VolumeConfig) {
         self.volumes.insert(config.number, Volume::new(config));
     }
 
-    /// Takes a volume away that has no disk.
+    /// Removes a diskless volume.
     pub fn remove(&mut self, volume: u16) {
         self.volumes.remove(&volume);
     }
 
-    /// Changes how a volume behaves. The size of its activity log counts from the next disk on.
+    /// Changes a volume's configuration. The size of the activity log takes effect at the next attach.
     pub fn configure(&mut self, config: VolumeConfig) {
         if let Some(volume) = self.volumes.get_mut(&config.number) {
             volume.config = config;
         }
     }
 
-    /// What the connection's options allow: two primaries, and verifies.
+    /// Sets whether the connection's options allow two primaries and online verify.
     pub fn allow(&mut self, two_primaries: bool, verifies: bool) {
         for volume in self.volumes.values_mut() {
             (volume.config.rules.two_primaries, volume.config.rules.verifies) = (two_primaries, verifies);
         }
     }
 
-    /// How long the peer may leave requests without any answer, though it is there; `None`: for ever.
+    /// Sets how long a connected peer may leave all requests unanswered. `None` means no limit.
     pub fn be_patient(&mut self, patience: Option<Duration>) {
         self.patience = patience;
     }
@@ -80,7 +80,7 @@ impl Resource {
         self.out.push_back(output);
     }
 
-    /// From here on nobody asks for anything else on this connection.
+    /// Records a disconnect. No other state change is requested on this connection afterwards.
     pub(crate) fn agree_to_part(&mut self, parting: Parting) {
         let before = self.parting.unwrap_or_default();
         self.parting = Some(Parting {
@@ -99,7 +99,7 @@ impl Resource {
         }
     }
 
-    /// Whether something is being agreed on.
+    /// Whether a state change is being negotiated.
     pub(crate) fn is_changing(&self) -> bool {
         self.parting.is_some() || self.is_calling_off || self.volumes_are_changing()
     }
@@ -108,7 +108,7 @@ impl Resource {
         self.volumes.values().any(Volume::is_changing)
     }
 
-    /// Whether all volumes may lose the peer that way.
+    /// Whether all volumes allow a disconnect on these terms.
     pub(crate) fn may_part(&self, parting: Parting) -> Result<(), StateAnswer> {
         self.volumes.values().try_for_each(|volume| volume.may_part(parting))
     }
@@ -118,14 +118,14 @@ impl Resource {
         self.volumes.values().any(|volume| volume.state().disk < DiskState::Inconsistent)
     }
 
-    // What is known.
+    // Queries.
 
-    /// Whether the state of the connection has packets of its own.
+    /// Whether the protocol has dedicated packets for connection state changes.
     pub(crate) fn names_connection(&self) -> bool {
         self.line.as_ref().is_none_or(|line| line.agreed.dialect.has_connection_changes())
     }
 
-    /// Whether both sides talk to each other.
+    /// Whether the connection is established.
     pub fn is_connected(&self) -> bool {
         self.line.is_some()
     }
@@ -135,47 +135,47 @@ impl Resource {
         self.volumes.get(&volume).map(Volume::state)
     }
 
-    /// A volume's generations; none without a disk.
+    /// A volume's generations; `None` if it is diskless.
     pub fn uuids(&self, volume: u16) -> Option<Uuids> {
         self.volumes.get(&volume).and_then(Volume::uuids)
     }
 
-    /// Blocks that may differ from the peer's; none until all were counted.
+    /// The number of out-of-sync blocks; `None` until the whole bitmap has been counted.
     pub fn out_of_sync(&mut self, volume: u16) -> Option<u64> {
         self.volumes.get_mut(&volume).and_then(Volume::out_of_sync)
     }
 
-    /// The same blocks one by one, from `from` on; see [`Differing`].
+    /// Lists the out-of-sync blocks, starting at `from`. See [`Differing`].
     pub fn differing(&mut self, cx: &mut Cx<'_>, volume: u16, from: u64, most: usize) -> Option<Differing> {
         self.with(cx, volume, |v, env| v.differing(env, from, most)).flatten()
     }
 
-    /// What the metadata of a volume's disk call it, and its snapshots, of which there is one now.
+    /// Returns the device UUID and snapshot ID from a volume's metadata, for a new snapshot. Assigns them if necessary.
     pub fn name_snapshots(&mut self, cx: &mut Cx<'_>, volume: u16) -> Option<[u64; 2]> {
         self.with(cx, volume, Volume::name_snapshots).flatten()
     }
 
-    /// Whether the medium has all that a volume's superblock says.
+    /// Whether a volume's latest superblock is on stable storage.
     pub fn is_saved(&self, volume: u16) -> bool {
         self.volumes.get(&volume).is_some_and(|v| !v.is_saving())
     }
 
-    /// There are no snapshots any more that metadata call `uuid`.
+    /// Clears the snapshot ID `uuid` from the metadata, because no such snapshot remains.
     pub fn forget_snapshots(&mut self, cx: &mut Cx<'_>, volume: u16, uuid: u64) {
         self.with(cx, volume, |v, env| v.forget_snapshots(env, uuid));
     }
 
-    /// Whether a volume's disks were taken as equal, and nobody has compared them since.
+    /// Whether a volume's disks were declared identical and have not been compared since.
     pub fn is_uncompared(&self, volume: u16) -> bool {
         self.volumes.get(&volume).is_some_and(Volume::is_uncompared)
     }
 
-    /// Blocks that a verify has still to compare; none where none is running.
+    /// The number of blocks that a verify has yet to compare; `None` if no verify is running.
     pub fn unverified(&self, volume: u16) -> Option<u64> {
         self.volumes.get(&volume).and_then(Volume::unverified)
     }
 
-    /// When [`Resource::tick`] is to be called.
+    /// When to call [`Resource::tick`].
     pub fn due(&self) -> Option<Mono> {
         let silent = self.silent_at();
         self.volumes.values().filter_map(Volume::due).chain(silent).min()
@@ -186,42 +186,43 @@ impl Resource {
         self.volumes.get(&volume).map(Volume::geometry)
     }
 
-    /// What a volume can do now.
+    /// A volume's current capabilities.
     pub fn features(&self, volume: u16) -> Option<Features> {
         self.volumes.get(&volume).map(Volume::features)
     }
 
-    /// Bytes of a volume whose reads would go to the disk at once and change nothing here, but for writes to the same blocks.
+    /// How many bytes of a volume may be read on the fast path. Apart from overlapping writes, the state machine would pass such
+    /// reads straight to the disk, without side effects.
     pub fn plainly_readable_bytes(&self, volume: u16) -> u64 {
         self.volumes.get(&volume).map_or(0, Volume::plainly_readable_bytes)
     }
 
-    /// Whether a connection may begin: everything is known that the peer is to be told.
+    /// Whether a connection may start, because everything that the handshake reports is known.
     pub fn can_connect(&mut self) -> bool {
         self.line.is_none() && self.volumes.values_mut().all(Volume::can_meet)
     }
 
-    /// Whether the link takes less than users write.
+    /// Whether writes arrive faster than the link can carry them.
     pub fn is_congested(&self) -> bool {
         self.volumes.values().any(Volume::is_congested)
     }
 
-    /// Epochs of the peer's writes that are under way.
+    /// The number of the peer's write epochs in flight.
     pub fn epochs(&self) -> usize {
         self.line.as_ref().map_or(1, |line| line.received.unfinished())
     }
 
-    /// Whether nothing is under way.
+    /// Whether nothing is in flight.
     pub fn is_quiet(&self) -> bool {
         self.volumes.values().all(Volume::is_quiet) && self.out.is_empty()
     }
 
-    /// Whether a volume was primary before its daemon restarted, and waits for its peer's word.
+    /// Whether a volume was primary before its daemon restarted, and is waiting to consult its peer.
     pub fn asks_to_return(&self, volume: u16) -> bool {
         self.volumes.get(&volume).is_some_and(Volume::is_returning)
     }
 
-    /// Whether this node is to be primary again.
+    /// Whether this node is about to become primary again.
     pub fn is_returning(&self) -> bool {
         self.volumes.values().any(Volume::is_returning)
     }
@@ -230,91 +231,91 @@ impl Resource {
         self.line.as_ref().is_none_or(|line| line.agreed.policies.rules == Rulebook::Drbd)
     }
 
-    /// Whether all disks say what they have to say of a node that is no primary: it may end.
+    /// Whether the metadata of all disks is up to date for a secondary, so that the daemon may stop.
     pub fn is_settled(&mut self) -> bool {
         self.volumes.values_mut().all(Volume::is_settled)
     }
 
-    /// Requests of a volume that are under way.
+    /// A volume's requests in flight.
     pub fn pending(&self, volume: u16) -> Pending {
         self.volumes.get(&volume).map(Volume::pending).unwrap_or_default()
     }
 
-    /// Whether the peer's packets have to wait until more of the bitmap is there.
+    /// Whether to stop reading the peer's packets until more of the bitmap has been loaded or the backlog has shrunk.
     pub fn is_busy(&self) -> bool {
         self.volumes.values().any(Volume::is_busy)
     }
 
-    // What somebody wants.
+    // Administrator and application requests.
 
-    /// Gives a volume its disk.
+    /// Attaches a disk to a volume.
     ///
     /// # Errors
-    /// If its metadata cannot be used with this configuration.
+    /// The disk's metadata cannot be used with this configuration.
     pub fn attach(&mut self, cx: &mut Cx<'_>, volume: u16, disk: Attachment) -> Result<(), IoError> {
         self.with(cx, volume, |v, env| v.attach(env, disk)).unwrap_or(Ok(()))
     }
 
-    /// Has a volume give its disk back. [`crate::Event::Detached`] follows, or a refusal by [`crate::Event::Answered`]; `forced`: whatever
-    /// becomes of the data.
+    /// Detaches a volume's disk. [`crate::Event::Detached`] follows, or a refusal in [`crate::Event::Answered`]. `forced`
+    /// detaches regardless of the consequences for the data.
     pub fn detach(&mut self, cx: &mut Cx<'_>, volume: u16, forced: bool) {
         self.with(cx, volume, |v, env| v.detach(env, forced));
     }
 
-    /// Takes a user's request; it comes back by [`Output::Finish`].
+    /// Submits an application request. It completes through [`Output::Finish`].
     pub fn submit(&mut self, cx: &mut Cx<'_>, volume: u16, request: Request) {
         self.with(cx, volume, |v, env| v.submit(env, request));
         // A flush closes an epoch.
         self.ask_mute_peer();
     }
 
-    /// Makes this node primary for a volume; `forced`: whatever its data are worth. [`crate::Event::Answered`] follows.
+    /// Promotes a volume. `forced` does so regardless of the state of its data. [`crate::Event::Answered`] follows.
     pub fn promote(&mut self, cx: &mut Cx<'_>, volume: u16, forced: bool) {
         self.with(cx, volume, |v, env| v.promote(env, forced));
     }
 
-    /// Makes it secondary.
+    /// Demotes a volume.
     pub fn demote(&mut self, cx: &mut Cx<'_>, volume: u16) {
         self.with(cx, volume, Volume::demote);
     }
 
-    /// Does what an admin wants of a volume. [`crate::Event::Answered`] follows.
+    /// Performs an administrative action on a volume. [`crate::Event::Answered`] follows.
     pub fn wish(&mut self, cx: &mut Cx<'_>, volume: u16, wish: Wish) {
         self.with(cx, volume, |v, env| v.wish(env, wish));
     }
 
-    /// Has a volume's requests wait, or go on as far as that was in the way. Nobody gets an answer.
+    /// Sets or clears a volume's user suspension, without an `Answered` event.
     pub fn hold(&mut self, cx: &mut Cx<'_>, volume: u16, suspended: bool) {
         self.with(cx, volume, |v, env| v.hold(env, suspended));
     }
 
-    /// All blocks of a volume are copied: whether both disks were equal before does not matter any more.
+    /// Records that all blocks of a volume are being copied, so it no longer matters whether the disks were identical.
     pub fn copies_all(&mut self, cx: &mut Cx<'_>, volume: u16) {
         self.with(cx, volume, |v, env| v.has_compared(env));
     }
 
-    /// resync-after: a volume's resync waits while another device is being resynced.
+    /// resync-after: pauses a volume's resync while another device is resyncing.
     pub fn pause_after(&mut self, cx: &mut Cx<'_>, volume: u16, paused: bool) {
         self.with(cx, volume, |v, env| v.pause_after(env, paused));
     }
 
-    /// Makes this node secondary for as long as its daemon is away. Its users' requests wait for the next one.
+    /// Demotes this node while its daemon is down. Application requests wait for the next daemon.
     pub fn stand_down(&mut self, cx: &mut Cx<'_>) {
         self.each(cx, Volume::stand_down);
     }
 
-    /// Time has passed.
+    /// Runs the due timers.
     pub fn tick(&mut self, cx: &mut Cx<'_>) {
         self.look_at_silence(cx.now);
         self.each(cx, Volume::tick);
     }
 
-    /// After [`crate::Event::BeforeResync`].
+    /// Lets a resync start after [`crate::Event::BeforeResync`].
     pub fn resync_may_begin(&mut self, cx: &mut Cx<'_>, volume: u16) {
         self.with(cx, volume, Volume::resync_may_begin);
     }
 
-    /// Both sides' admins want the connection to behave otherwise.
+    /// Updates the connection's negotiated parameters after an option change that applies to both nodes.
     pub fn agree_anew(
         &mut self,
         protocol: Protocol,
@@ -330,15 +331,15 @@ impl Resource {
         }
     }
 
-    // What happened.
+    // Events.
 
-    /// Both sides know each other, and agreed on how they speak.
+    /// The handshake has succeeded with these parameters.
     pub fn connected(&mut self, cx: &mut Cx<'_>, agreed: Agreement) {
         self.line = Some(Line::new(agreed));
         self.each(cx, |v, env| v.greet(env));
     }
 
-    /// The connection is gone, or there was none; `connection` says what follows: StandAlone, or another try.
+    /// The connection was lost, or never existed. `connection` is the next state: StandAlone, or another attempt.
     pub fn disconnected(&mut self, cx: &mut Cx<'_>, connection: Conn) {
         let Some(line) = self.line.take() else {
             return self.each(cx, |v, env| v.ends_trying(env, connection));
@@ -348,7 +349,7 @@ impl Resource {
         self.each(cx, |v, env| v.lost(env, &line, connection, parting));
     }
 
-    /// The peer can do no harm any more, though it is not there: requests go on without it.
+    /// The absent peer is fenced, so I/O continues without it.
     pub fn peer_is_harmless(&mut self, cx: &mut Cx<'_>) {
         self.each(cx, Volume::peer_is_harmless);
     }
@@ -358,7 +359,7 @@ impl Resource {
         self.each(cx, |v, env| v.peer_is_fenced(env, DiskState::Inconsistent));
     }
 
-    /// The unreachable peer is primary: the disks of this secondary are outdated.
+    /// Marks this secondary's disks as outdated, because the unreachable peer is primary.
     pub fn outdate_self(&mut self, cx: &mut Cx<'_>) {
         self.each(cx, Volume::outdate_self);
     }
@@ -368,31 +369,31 @@ impl Resource {
         self.with(cx, volume, Volume::rewrite_superblock);
     }
 
-    /// Others may go on without this node: it is no primary any more, and refuses what its users asked for. To be called while nobody is
-    /// connected.
+    /// Demotes this node and fails its application requests, because others may continue without it. Call this only while
+    /// disconnected.
     pub fn give_up(&mut self, cx: &mut Cx<'_>) {
         self.each(cx, Volume::give_up);
     }
 
-    /// A disk has answered.
+    /// Completes a disk request.
     pub fn disk_done(&mut self, cx: &mut Cx<'_>, volume: u16, token: DiskToken, request: Request) {
         self.with(cx, volume, |v, env| v.disk_done(env, token, request));
         self.end_epochs(cx);
     }
 
-    /// Metadata were read or written; `None`: they could not be.
+    /// Completes a metadata read or write. `None` means that it failed.
     pub fn metadata_done(&mut self, cx: &mut Cx<'_>, volume: u16, id: IoId, bytes: Option<&[u8]>) {
         self.with(cx, volume, |v, env| v.metadata_done(env, id, bytes));
         self.end_epochs(cx);
     }
 
-    /// A superblock is on the medium, or could not be written.
+    /// Completes a superblock write.
     pub fn superblock_saved(&mut self, cx: &mut Cx<'_>, volume: u16, number: u64, ok: bool) {
         self.with(cx, volume, |v, env| v.superblock_saved(env, number, ok));
         self.end_epochs(cx);
     }
 
-    /// A packet came on the data socket, with what follows it.
+    /// Handles a packet from the data socket, with its payload.
     pub fn received(&mut self, cx: &mut Cx<'_>, volume: u16, packet: &DataPacket, payload: Bufs) {
         if self.line.is_none() {
             return;
@@ -428,7 +429,7 @@ impl Resource {
         self.end_epochs(cx);
     }
 
-    /// A packet came on the meta socket.
+    /// Handles a packet from the meta socket.
     pub fn answered(&mut self, cx: &mut Cx<'_>, volume: u16, packet: &MetaPacket) {
         if self.line.is_none() {
             return;
@@ -460,26 +461,26 @@ impl Resource {
         self.end_epochs(cx);
     }
 
-    /// What is to be done next.
+    /// The next action for the engine.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
 
-    // Parts.
+    // Helpers.
 
-    /// The peer answered something.
+    /// Records that the peer answered a request.
     fn hear(&mut self, now: Mono) {
         if let Some(line) = &mut self.line {
             line.heard = Some(now);
         }
     }
 
-    /// When the peer will have been silent for too long.
+    /// When the peer's request timeout expires.
     fn silent_at(&self) -> Option<Mono> {
         Some(self.line.as_ref()?.heard? + self.patience?)
     }
 
-    /// A peer whose disk hangs answers pings, and holds up everybody here.
+    /// Checks the request timeout. A peer whose disk hangs still answers pings, but blocks all I/O on this node.
     fn look_at_silence(&mut self, now: Mono) {
         if self.silent_at().is_none_or(|at| now < at) {
             return;
@@ -519,7 +520,7 @@ impl Resource {
         }
     }
 
-    /// Asks for any block, where only the answer tells that the peer has flushed.
+    /// Sends a probe read if only its reply can show that the peer has flushed.
     fn ask_mute_peer(&mut self) {
         let (Some(line), Some(&volume)) = (&mut self.line, self.volumes.keys().next()) else { return };
         if line.sent.wants_question()
@@ -538,7 +539,7 @@ impl Resource {
         self.out.push_back(Output::HangUp(HangUp::Broken(why)));
     }
 
-    /// Makes the peer's epochs durable, one after the other, and answers for them.
+    /// Flushes the peer's epochs in order and acknowledges them.
     fn end_epochs(&mut self, cx: &mut Cx<'_>) {
         self.ask_mute_peer();
         while let Some(line) = &mut self.line {
@@ -557,7 +558,7 @@ impl Resource {
 }
 
 impl Drop for Resource {
-    /// For a thread that stops: whoever waits for a request is gone too.
+    /// Abandons the queued requests. The thread is stopping, so their submitters are gone too.
     fn drop(&mut self) {
         for output in self.out.drain(..) {
             if let Output::Disk { request, .. } | Output::Finish { request, .. } = output {

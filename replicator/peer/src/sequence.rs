@@ -1,36 +1,36 @@
-//! The one order of a device's writes and answers, which travel on two sockets.
+//! Sequence numbers, which give a total order to a device's writes and acknowledgements across the two sockets.
 
 use std::collections::BTreeSet;
 
 use replicator_wire::Seq;
 
-/// Numbers that may be missing before later ones: more are never under way.
+/// Maximum number of sequence numbers received after a gap. No more can be in flight.
 const AHEAD_MAX: usize = 65_536;
 
-/// What the peer numbered and this node has seen.
+/// The peer's sequence numbers that this node has seen.
 #[derive(Debug, Default)]
 pub struct Seen {
-    /// All up to this one.
+    /// All numbers up to this one have been seen.
     upto: Seq,
-    /// Later ones, by how far they are ahead of the begin.
+    /// Later numbers that have been seen, without wraparound.
     ahead: BTreeSet<u64>,
-    /// `upto`, without its end.
+    /// `upto` without wraparound.
     count: u64,
 }
 
-/// More numbers are missing than a peer can have under way.
+/// More sequence numbers are missing than a peer can have in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("sequence number {0:?} is too far from those before it")]
 pub struct TooFar(pub Seq);
 
 impl Seen {
-    /// One came.
+    /// Records a received sequence number.
     ///
     /// # Errors
-    /// If too many before it are missing.
+    /// Too many earlier numbers are missing.
     pub fn take(&mut self, seq: Seq) -> Result<(), TooFar> {
         let distance = seq.0.wrapping_sub(self.upto.0);
-        // Again, or from before: nothing new.
+        // A duplicate or an old number.
         if distance == 0 || distance > u32::MAX / 2 {
             return Ok(());
         }
@@ -46,7 +46,7 @@ impl Seen {
         Ok(())
     }
 
-    /// Whether everything before `seq` came.
+    /// Whether all numbers before `seq` have been seen.
     pub fn has_all_before(&self, seq: Seq) -> bool {
         !seq.is_after(self.upto.next())
     }

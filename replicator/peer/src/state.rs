@@ -1,36 +1,36 @@
 //! What a state implies, and which states are allowed.
 //!
-//! A peer that runs DRBD 8.4 sees our state word and acts on it, so that both have to draw the same conclusions: see [`settle`]. What
-//! an admin or the peer asks for is checked by [`check`] first; what happened by itself (a link that broke, a disk that failed) is not
-//! asked about.
+//! A peer that runs DRBD 8.4 acts on our state word, so both must draw the same conclusions: see [`settle`]. A change that an
+//! administrator or the peer requests is validated by [`check`] first. A spontaneous change, such as a link or disk failure, is
+//! not.
 
 use replicator_wire::state::StateAnswer;
 use replicator_wire::{ConnectionState as Conn, DiskState as Disk, Role, State};
 
-/// What is done where the peer's data cannot be seen.
+/// What to do if the peer's disk state is unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fencing {
     /// Nothing.
     #[default]
     DontCare,
-    /// The peer's data are outdated by a handler.
+    /// A handler marks the peer's data as outdated.
     ResourceOnly,
-    /// The same, and requests wait until then.
+    /// A handler marks the peer's data as outdated, and I/O is suspended until then.
     ResourceAndStonith,
 }
 
-/// What is asked of a state beyond itself.
+/// The configuration and circumstances that constrain a state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// See there.
+    /// The fencing policy.
     pub fencing: Fencing,
-    /// Requests wait while there are no whole data, in place of failing.
+    /// Suspend I/O instead of failing it while no up-to-date data is accessible.
     pub suspend_without_data: bool,
     /// Both nodes may be primary.
     pub two_primaries: bool,
-    /// There is an algorithm for verify.
+    /// A verify algorithm is configured.
     pub verifies: bool,
-    /// Somebody has the device open.
+    /// The device is open.
     pub is_open: bool,
 }
 
@@ -49,12 +49,12 @@ pub const NOTHING: State = State {
     suspended_fencing: false,
 };
 
-/// Whether requests wait.
+/// Whether I/O is suspended.
 pub const fn is_suspended(state: &State) -> bool {
     state.suspended || state.suspended_no_data || state.suspended_fencing
 }
 
-/// The least and the most that a connection state leaves of both disks' states.
+/// The minimum and maximum states of the local and the peer's disk that a connection state allows.
 const fn bounds(connection: Conn) -> Option<[(Disk, Disk); 2]> {
     use Disk::{Consistent, Diskless, Inconsistent, Outdated, UpToDate};
     const WHOLE: (Disk, Disk) = (UpToDate, UpToDate);
@@ -77,7 +77,7 @@ fn within(state: Disk, (least, most): (Disk, Disk)) -> Disk {
     state.max(least).min(most)
 }
 
-/// The state with everything that it implies.
+/// Applies everything that a state implies.
 #[must_use]
 pub fn settle(mut state: State, rules: &Rules) -> State {
     if state.connection < Conn::Connected {
@@ -91,7 +91,7 @@ pub fn settle(mut state: State, rules: &Rules) -> State {
         state.paused_after = false;
     }
     if state.connection > Conn::Connected && (state.disk <= Disk::Failed || state.peer_disk <= Disk::Failed) {
-        // What was to get newer data does not have them. DRBD takes such a disk for UpToDate.
+        // The resync target has not received the newer data. DRBD would treat such a disk as UpToDate.
         match state.connection {
             Conn::WFBitMapT
             | Conn::StartingSyncT
@@ -115,7 +115,7 @@ pub fn settle(mut state: State, rules: &Rules) -> State {
         (other, _) => other,
     };
     if (Conn::Connected..Conn::Ahead).contains(&state.connection) {
-        // Data that are known to be old stay that beside a node without a disk. DRBD takes them for UpToDate.
+        // Outdated data stays Outdated next to a diskless node. DRBD would treat it as UpToDate.
         let has_two = state.disk >= Disk::Inconsistent && state.peer_disk >= Disk::Inconsistent;
         for disk in [&mut state.disk, &mut state.peer_disk] {
             if *disk == Disk::Consistent || *disk == Disk::Outdated && has_two {
@@ -129,7 +129,7 @@ pub fn settle(mut state: State, rules: &Rules) -> State {
     }
     let primary = state.role == Role::Primary;
     let peer_unseen = state.connection < Conn::Connected && state.peer_disk > Disk::Outdated;
-    // Without data of its own a node cannot go on anyway, and the other one may be the only one that can.
+    // A node without consistent data cannot continue anyway, and its peer may be the only one that can.
     let peer_unseen = peer_unseen && state.disk >= Disk::Consistent;
     if rules.fencing == Fencing::ResourceAndStonith && primary && peer_unseen {
         state.suspended_fencing = true;
@@ -139,10 +139,10 @@ pub fn settle(mut state: State, rules: &Rules) -> State {
     state
 }
 
-/// Whether a settled state may be asked for.
+/// Checks whether a settled state may be requested.
 ///
 /// # Errors
-/// With DRBD's code for the reason.
+/// DRBD's code for the reason.
 pub fn check(state: &State, rules: &Rules) -> Result<(), StateAnswer> {
     let (own, peer, conn) = (state.disk, state.peer_disk, state.connection);
     let primary = state.role == Role::Primary;
@@ -185,10 +185,10 @@ pub fn check(state: &State, rules: &Rules) -> Result<(), StateAnswer> {
     Ok(())
 }
 
-/// Whether somebody may ask for the step from one state to another.
+/// Checks whether a transition between two states may be requested.
 ///
 /// # Errors
-/// With DRBD's code for the reason.
+/// DRBD's code for the reason.
 pub fn check_step(old: &State, wanted: &State) -> Result<(), StateAnswer> {
     let begins = wanted.connection != old.connection;
     let resync = matches!(wanted.connection, Conn::StartingSyncS | Conn::StartingSyncT) && begins;
@@ -199,7 +199,7 @@ pub fn check_step(old: &State, wanted: &State) -> Result<(), StateAnswer> {
     if (resync || verify) && old.connection > Conn::Connected {
         return Err(StateAnswer::RESYNC_RUNNING);
     }
-    // Settled, such a state has no resync and no verify in it, and would pass.
+    // Check this here, because settling removes the resync or verify from such a state, which would then pass.
     if (resync || verify) && old.disk < Disk::Inconsistent {
         return Err(StateAnswer::NO_LOCAL_DISK);
     }
@@ -243,12 +243,12 @@ mod tests {
             (state.connection, state.disk, state.peer_disk)
         };
         let (whole, part) = (Disk::UpToDate, Disk::Inconsistent);
-        // From the recordings of a pair: before a resync, in it, and connected.
+        // From recordings of a DRBD pair: before a resync, during it, and connected.
         assert_eq!(settled(Conn::WFBitMapT, whole, whole), (Conn::WFBitMapT, Disk::Outdated, whole));
         assert_eq!(settled(Conn::WFBitMapS, whole, whole), (Conn::WFBitMapS, whole, Disk::Consistent));
         assert_eq!(settled(Conn::SyncTarget, Disk::Outdated, whole), (Conn::SyncTarget, part, whole));
         assert_eq!(settled(Conn::Connected, Disk::Consistent, whole), (Conn::Connected, whole, whole));
-        // A disk that fails ends a resync, and leaves the target with what it had.
+        // A disk failure ends a resync and leaves the target with the data that it had.
         assert_eq!(
             settled(Conn::WFBitMapT, Disk::Outdated, Disk::Failed),
             (Conn::Connected, part, Disk::Failed)

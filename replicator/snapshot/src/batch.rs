@@ -1,4 +1,4 @@
-//! Chunks that are copied together: what is sent after what.
+//! A batch of chunks that are copied together, and the order of its requests.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -8,7 +8,7 @@ use block::{Buf, Bufs, IoError, IoErrorKind, Op, PAGE_BYTES, Pool, Request};
 use crate::map::Place;
 use crate::snapshot::Snapshot;
 
-/// Bytes of a batch, where a chunk is not more.
+/// Maximum size of a batch, unless a single chunk is larger.
 const BATCH_BYTES: u64 = 4 << 20;
 
 /// Where a request goes.
@@ -18,7 +18,7 @@ pub(crate) enum To {
     Store,
 }
 
-/// Requests with their numbers, by which they come back.
+/// Requests to submit, each with the index that identifies its completion.
 pub(crate) type Sends = Vec<(usize, To, Request)>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,35 +27,35 @@ enum Step {
     FlushData,
     WriteMap,
     FlushMap,
-    /// The store gets to say that nothing is copied any more.
+    /// Records in the store that copying has stopped.
     Mark,
     Over,
 }
 
-/// See the module.
+/// The state machine that copies one batch.
 pub(crate) struct Batch {
     step: Step,
-    /// Requests that did not come back.
+    /// The number of requests in flight.
     open: usize,
     chunks: Vec<(u64, Place)>,
-    /// Bytes that it puts into the store, and those that it may.
+    /// The bytes that the batch adds to the store. `room` is the limit.
     stored: u64,
     room: u64,
-    /// Why something was not copied.
+    /// Why a chunk could not be copied.
     pub loses: Option<IoError>,
-    /// Why nothing is copied any more.
+    /// Why copying has stopped.
     pub cut_off: Option<IoError>,
-    /// The store knows that.
+    /// The store has recorded that copying has stopped.
     pub is_noted: bool,
 }
 
 impl Batch {
-    /// How many chunks it may have.
+    /// The maximum number of chunks in a batch.
     pub fn chunks_max(snapshot: &Snapshot) -> usize {
         (BATCH_BYTES / snapshot.header.chunk_bytes).max(1) as usize
     }
 
-    /// Begins with reading the disk.
+    /// Starts a batch by reading its chunks from the disk.
     pub fn begin(chunks: BTreeSet<u64>, snapshot: &Snapshot, pool: &Pool) -> (Batch, Sends) {
         let size = snapshot.header.chunk_bytes;
         let read = |(index, chunk): (usize, &u64)| {
@@ -77,18 +77,18 @@ impl Batch {
         (batch, sends)
     }
 
-    /// Whether it has one of these chunks.
+    /// Whether the batch contains any of these chunks.
     pub fn has(&self, range: Range<u64>) -> bool {
         let at = self.chunks.partition_point(|(chunk, _)| *chunk < range.start);
         self.chunks.get(at).is_some_and(|(chunk, _)| *chunk < range.end)
     }
 
-    /// Whether all of its chunks may be overwritten.
+    /// Whether all its chunks may be overwritten.
     pub fn is_over(&self) -> bool {
         self.step == Step::Over
     }
 
-    /// The request with that number came back; what follows.
+    /// Completes the request `index`, and returns the requests that follow.
     pub fn answered(&mut self, index: usize, request: Request, snapshot: &Snapshot) -> Sends {
         self.open -= 1;
         let failed = request.result.err();
@@ -110,7 +110,7 @@ impl Batch {
         sends
     }
 
-    /// A chunk was read, or written to the store.
+    /// Handles a chunk that was read from the disk or written to the store.
     fn copied(&mut self, index: usize, request: Request, snapshot: &Snapshot) -> Option<Request> {
         let (chunk, place) = self.chunks.get_mut(index)?;
         let size = snapshot.header.chunk_bytes;

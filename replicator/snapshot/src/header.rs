@@ -1,4 +1,4 @@
-//! The first bytes of a store, and where the others are.
+//! A store's header and layout.
 
 use base::stored::{Damage, Stored, from_bytes, to_bytes};
 use block::Geometry;
@@ -6,52 +6,52 @@ use serde::{Deserialize, Serialize};
 
 use crate::map::{MAP_PAGE_BYTES, PAGE_CHUNKS};
 
-/// Bytes that the header has at most.
+/// Maximum size of the header.
 pub const HEADER_BYTES: u64 = 16 << 10;
-/// What is copied at a time, on disks of a usual size: a flush costs more than some blocks that were not asked for.
+/// The unit of copying on disks of ordinary size. Copying a few extra blocks costs less than another flush.
 const CHUNK_BYTES: u64 = 64 << 10;
-/// Chunks of larger disks are larger, so that there are not more: their map has 64 MiB.
+/// Maximum number of chunks, which gives a map of 64 MiB. Larger disks get larger chunks.
 const CHUNKS_MAX: u64 = 1 << 28;
-/// As for DRBD's devices.
+/// Maximum disk size, the same as for DRBD devices.
 const DEVICE_BYTES_MAX: u64 = 1 << 50;
 
-/// Whose state it is.
+/// Describes the origin of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct About {
-    /// Its number on the node.
+    /// The snapshot's number on the node.
     pub id: u32,
-    /// The resource, and its volume.
+    /// The resource's name.
     pub resource: String,
-    /// See `resource`.
+    /// The volume's number in the resource.
     pub volume: u16,
-    /// The volume's number on the node.
+    /// The volume's minor number on the node.
     pub minor: u32,
     /// The disk's path.
     pub disk: String,
-    /// What the disk's metadata call it.
+    /// The device UUID in the disk's metadata.
     pub device_uuid: u64,
-    /// What they call its snapshots for as long as all that is overwritten is copied for these.
+    /// The snapshot ID, which the disk's metadata holds for as long as all overwritten data is copied.
     pub snapshot_uuid: u64,
-    /// The generation of the data.
+    /// The data generation.
     pub generation: u64,
-    /// When it was, in seconds since 1970.
+    /// When the snapshot was taken, in Unix time.
     pub taken_at: u64,
-    /// What of it the peer never had.
+    /// How much of the data the peer never had.
     pub own_bytes: u64,
 }
 
-/// What a store says of itself. It is written once.
+/// A store's header. It is written only once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Header {
-    /// Whose state it is.
+    /// The origin of the snapshot.
     pub about: About,
-    /// Bytes of the disk that count.
+    /// How much of the disk the snapshot covers.
     pub size_bytes: u64,
-    /// The disk's logical block.
+    /// The disk's logical block size.
     pub block_bytes: u32,
-    /// What is copied at a time.
+    /// The unit of copying.
     pub chunk_bytes: u64,
 }
 
@@ -62,43 +62,43 @@ impl Stored for Header {
 /// Why a store cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
-    /// The header.
+    /// The header is corrupt.
     #[error("{0}")]
     Damaged(Damage),
-    /// Sizes that no store has.
+    /// The header contains an invalid size.
     #[error("its header says {what} {found}; {right} would be right")]
     Size {
-        /// Of what.
+        /// The field's name.
         what: &'static str,
-        /// What it is.
+        /// Its value.
         found: u64,
-        /// What it could be.
+        /// The valid values.
         right: String,
     },
-    /// The header does not fit into its place.
+    /// The header is too large for its reserved space.
     #[error("its header would have {0} bytes; it has room for {HEADER_BYTES}: the disk's path is too long")]
     TooLong(usize),
 }
 
-/// Where things are in a store, in bytes.
+/// The byte offsets of a store's parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// A block that is not zero once the disk was written to without copies.
+    /// A block that becomes non-zero once the disk has been written to without copying.
     pub end_mark: u64,
-    /// A block that begins with the number of the newer snapshot that this one leans on.
+    /// A block that starts with the number of the newer snapshot on which this one depends.
     pub newer: u64,
     /// The first page of the map.
     pub map: u64,
-    /// Pages of the map.
+    /// The number of map pages.
     pub map_pages: u32,
     /// The first chunk.
     pub data: u64,
-    /// The whole of it.
+    /// The total size of the store.
     pub bytes: u64,
 }
 
 impl Header {
-    /// That of a new store for a disk of so many bytes.
+    /// The header of a new store for a disk of `size_bytes`.
     pub fn new(about: About, size_bytes: u64, block_bytes: u32) -> Header {
         let mut chunk_bytes = CHUNK_BYTES;
         while size_bytes.div_ceil(chunk_bytes) > CHUNKS_MAX {
@@ -107,7 +107,7 @@ impl Header {
         Header { about, size_bytes, block_bytes, chunk_bytes }
     }
 
-    /// Its bytes, all of [`HEADER_BYTES`].
+    /// Encodes the header, padded to [`HEADER_BYTES`].
     pub fn encode(&self) -> Result<Vec<u8>, Unusable> {
         let mut bytes = to_bytes(self)
             .map_err(|e| Unusable::Damaged(Damage::Content(format!("it cannot be written: {e}"))))?;
@@ -142,7 +142,7 @@ impl Header {
         Ok(header)
     }
 
-    /// The sizes of a device that has this state.
+    /// The geometry of the snapshot's device.
     pub fn geometry(&self) -> Geometry {
         Geometry {
             size_bytes: self.size_bytes,
@@ -153,12 +153,12 @@ impl Header {
         }
     }
 
-    /// Chunks of the disk.
+    /// The number of chunks in the disk.
     pub fn chunks(&self) -> u64 {
         self.size_bytes.div_ceil(self.chunk_bytes)
     }
 
-    /// Where things are.
+    /// The store's layout.
     pub fn layout(&self) -> Layout {
         let newer = HEADER_BYTES + MAP_PAGE_BYTES;
         let map = newer + MAP_PAGE_BYTES;

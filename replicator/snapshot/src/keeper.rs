@@ -1,12 +1,12 @@
-//! The layer before the disk: it copies what a write would overwrite first.
+//! The copy-on-write layer in front of the disk. It copies old data before a write overwrites it.
 //!
 //! ```text
 //!   write ─▶ its chunks are settled? ── yes ─────────────────────────────────────────────────────▶ disk
 //!                  └── no ─▶ waits ─▶ batch: read, store, flush, map, flush ─▶ settled ──────────────┘
 //! ```
 //!
-//! There is one batch at a time; what comes meanwhile shares the next one, so that a resync pays two flushes for megabytes. A snapshot
-//! begins when nothing is under way that was written before it: [`Keeper::hold`] has all later writes wait for that.
+//! Only one batch is in flight. Writes that arrive meanwhile share the next one, so a resync pays two flushes for several
+//! megabytes. A snapshot starts once no earlier write is in flight, and [`Keeper::hold`] makes all later writes wait for that.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -20,28 +20,29 @@ use crate::batch::{Batch, Sends, To};
 use crate::snapshot::Snapshot;
 use crate::thread::Thread;
 
-/// The token of what the disk has; batches have smaller ones.
+/// The token of writes passed to the disk. Batch requests have smaller tokens.
 const PASSED: u64 = u64::MAX;
 
-/// What people should know.
+/// An event to report to the administrator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Happened {
-    /// Something could not be copied, for the first time: there is no room, or the disk or the store failed.
+    /// The first failure to copy a chunk, because free space ran out or the disk or the store failed.
     Loses(IoError),
-    /// Nothing is copied any more: the store cannot even say what is missing.
+    /// Copying has stopped, because the store cannot even record what is missing.
     CutOff {
         /// What went wrong.
         why: IoError,
-        /// The store says so from now on. If not, somebody else has to: it would count as whole later.
+        /// The store has recorded that copying stopped. If not, the caller must record it elsewhere, or the snapshot would later
+        /// look complete.
         is_noted: bool,
     },
 }
 
-/// See the module. Clones are the same.
+/// The copy-on-write channel. Clones share the same state.
 #[derive(Clone)]
 pub struct Keeper(Rc<Handle>);
 
-/// Its last clone is the end of the layer; requests that are under way keep the rest.
+/// Dropping the last clone shuts the layer down. Requests in flight keep `Inner` alive.
 struct Handle(Rc<Inner>);
 
 impl Deref for Handle {
@@ -58,7 +59,7 @@ struct Inner {
     me: Weak<Inner>,
     below: Rc<dyn Channel>,
     thread: Thread,
-    /// Changes that the disk has.
+    /// The number of writes at the disk.
     under_way: Cell<usize>,
     now: RefCell<Now>,
 }
@@ -67,12 +68,12 @@ struct Inner {
 struct Now {
     active: Option<Active>,
     waiting: VecDeque<Waiting>,
-    /// Everything that came since a snapshot is about to begin.
+    /// Writes that arrived while a snapshot is about to start.
     held: Option<VecDeque<Request>>,
-    /// What follows once nothing of before is under way; none: nobody said yet.
+    /// The snapshot, if any, to activate once earlier writes have drained. `None` until that is decided.
     next: Option<Option<Active>>,
     batch: Option<Batch>,
-    /// Of the batch: what comes back of an earlier one, which nobody wants any more, is told by it.
+    /// The batch's serial number, which identifies completions of an abandoned earlier batch.
     serial: u32,
 }
 
@@ -83,7 +84,7 @@ struct Active {
     has_lost: bool,
 }
 
-/// A change whose chunks before `next` are settled.
+/// A waiting write. Its chunks before `next` need no more copying.
 struct Waiting {
     request: Request,
     next: u64,
@@ -91,7 +92,7 @@ struct Waiting {
 }
 
 impl Keeper {
-    /// A layer before `below`, which passes everything on so far.
+    /// Creates a layer in front of `below`, which initially passes everything through.
     pub fn new(below: Rc<dyn Channel>, context: &ChannelContext) -> Keeper {
         let inner = Rc::new_cyclic(|me| Inner {
             me: Weak::clone(me),
@@ -103,15 +104,16 @@ impl Keeper {
         Keeper(Rc::new(Handle(inner)))
     }
 
-    /// A snapshot is being made: from now on changes wait until [`Keeper::keep`] or [`Keeper::go_on`].
+    /// Holds all writes while a snapshot is created, until [`Keeper::keep`] or [`Keeper::go_on`].
     pub fn hold(&self) {
         self.0.now.borrow_mut().held.get_or_insert_default();
     }
 
-    /// Keeps in `snapshot` what the disk has had when [`Keeper::hold`] was called, or has now. One that was kept to before leans on it.
+    /// Preserves in `snapshot` the disk's contents from when [`Keeper::hold`] was called, or else from now. The previously active
+    /// snapshot then depends on this one.
     ///
     /// # Errors
-    /// If its store cannot be opened; then changes go on.
+    /// The store cannot be opened. Writes resume in that case.
     pub fn keep(&self, snapshot: &Arc<Snapshot>, tell: impl Fn(Happened) + 'static) -> Result<(), IoError> {
         let store = self.0.thread.open(&*snapshot.store).inspect_err(|_| self.go_on())?;
         self.hold();
@@ -121,15 +123,15 @@ impl Keeper {
         Ok(())
     }
 
-    /// There is no new snapshot after [`Keeper::hold`].
+    /// Resumes writes after [`Keeper::hold`] without a new snapshot.
     pub fn go_on(&self) {
         let held = self.0.now.borrow_mut().held.take();
         held.into_iter().flatten().for_each(|request| self.0.take(request));
     }
 
-    /// Nobody wants `snapshot` any more.
+    /// Stops copying for a deleted `snapshot`.
     pub fn forget(&self, snapshot: &Arc<Snapshot>) {
-        // Whoever still has it open gets errors, and nothing newer.
+        // Readers that still have it open must get errors, never newer data.
         snapshot.cut_off();
         let mut now = self.0.now.borrow_mut();
         let is_it = |active: &Active| Arc::ptr_eq(&active.snapshot, snapshot);
@@ -137,7 +139,7 @@ impl Keeper {
             now.next = Some(None);
         }
         if now.active.as_ref().is_some_and(is_it) {
-            // What comes back of the batch is of no use.
+            // Abandon the batch in flight.
             (now.active, now.batch) = (None, None);
         }
         drop(now);
@@ -170,7 +172,7 @@ impl Waiting {
 }
 
 impl Now {
-    /// Takes out the changes that wait for nothing any more.
+    /// Removes and returns the writes that no longer need to wait.
     fn take_settled(&mut self) -> Vec<Request> {
         let mut settled = Vec::new();
         for mut waiting in std::mem::take(&mut self.waiting) {
@@ -183,7 +185,7 @@ impl Now {
         settled
     }
 
-    /// Begins to copy for those who wait longest.
+    /// Starts a batch for the writes that have waited longest.
     fn begin_batch(&mut self, context: &ChannelContext) -> Sends {
         let Some(active) = &self.active else { return Sends::new() };
         let most = Batch::chunks_max(&active.snapshot);
@@ -205,7 +207,7 @@ impl Now {
 }
 
 impl Inner {
-    /// A change goes on, or waits.
+    /// Passes a write on, or queues it.
     fn take(&self, request: Request) {
         let mut now = self.now.borrow_mut();
         if let Some(held) = &mut now.held {
@@ -216,7 +218,7 @@ impl Inner {
             return self.pass(request);
         };
         let mut waiting = Waiting::new(request, &active.snapshot);
-        // What the map has in memory may not be on the medium yet.
+        // For chunks of the current batch, the in-memory map may be ahead of stable storage.
         let is_at_work = now.batch.as_ref().is_some_and(|batch| batch.has(waiting.next..waiting.end));
         if !is_at_work && waiting.is_settled(&active.snapshot) {
             drop(now);
@@ -234,7 +236,7 @@ impl Inner {
     }
 
     fn frame(&self, request: &mut Request, token: u64) {
-        // Whoever calls this has the layer.
+        // The upgrade succeeds, because the caller holds a reference to the layer.
         if let Some(me) = self.me.upgrade() {
             request.push_frame(me, token);
         }
@@ -255,7 +257,7 @@ impl Inner {
         }
     }
 
-    /// Does what has become possible.
+    /// Makes all progress that has become possible.
     fn advance(&self) {
         loop {
             let mut now = self.now.borrow_mut();
@@ -289,7 +291,7 @@ impl Inner {
         }
     }
 
-    /// A part of the batch came back.
+    /// Completes a request of the batch.
     fn answered(&self, token: u64, request: Request) {
         let mut now = self.now.borrow_mut();
         let Now { batch, active, serial, .. } = &mut *now;
@@ -331,7 +333,7 @@ impl Complete for Inner {
 }
 
 impl Drop for Handle {
-    /// Nobody who waits is left without an answer, and nothing more is copied.
+    /// Stops copying and fails all waiting writes.
     fn drop(&mut self) {
         let Now { waiting, held, .. } = self.now.take();
         let waiting = waiting.into_iter().map(|waiting| waiting.request);

@@ -1,4 +1,4 @@
-//! What a disk was at one moment, kept while it is written to.
+//! Copy-on-write snapshots, which preserve a point-in-time image of a disk while it is written to.
 //!
 //! ```text
 //!   replicator ─▶ Keeper ─ a write ─▶ the old content is in the store, and the map says so, both on the medium ─▶ disk
@@ -6,16 +6,18 @@
 //!   whoever looks at it ─▶ Kept ─▶ what was copied: from the store; all else: from the disk
 //! ```
 //!
-//! A [`Snapshot`] has a store of its own, a sparse file as a rule: a header, a map with two bits for each chunk of the disk, and the chunks
-//! at the places that they have on the disk. Nothing in it is changed twice: a chunk is copied before it is overwritten first, and
-//! from then on it stays as it is.
+//! Each [`Snapshot`] has its own store, normally a sparse file. It holds a header, a map with two bits per chunk of the disk, and
+//! the copied chunks at the same relative offsets as on the disk. Nothing in it changes twice: a chunk is copied before it is
+//! first overwritten, and never changes afterwards.
 //!
-//! Invariants, which the tests hold against disks that forget and tear:
-//! 1. A chunk is overwritten once its old content is on the medium of the store, and after that the map's word of it. At any crash the
-//!    map is right, also where a page of it was torn: of a chunk in doubt, store and disk have the same.
-//! 2. What could not be copied reads as an error, never as something newer. The disk's users wait for copies, and get no errors for them.
-//! 3. Of several snapshots of one disk only the newest one copies. An older one finds what changed since in the newer ones: these end
-//!    after it.
+//! Invariants, which the tests check against disks that lose and tear writes:
+//!
+//! 1. A chunk is overwritten only after its old content, and then its map entry, are on the store's stable storage. The map is
+//!    correct after any crash, even with a torn page, because the store and the disk have the same data for any chunk in doubt.
+//! 2. Data that could not be copied reads as an error, never as newer data. The disk's users wait for copies, but never get
+//!    errors from them.
+//! 3. Only the newest snapshot of a disk copies. An older one finds later changes in the newer ones, which must therefore outlive
+//!    it.
 
 mod batch;
 mod header;

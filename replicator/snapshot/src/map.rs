@@ -1,13 +1,13 @@
-//! What became of each chunk: two bits, of which a page of 4 KiB has 16384 pairs.
+//! The map of where each chunk is. It has two bits per chunk, so a 4 KiB page covers 16384 chunks.
 //!
-//! Pages have no checksum, on purpose: bits only change from "as on the disk" to something else, once, and before the disk is written to. So
-//! each mixture of an old page and a new one is true.
+//! Pages deliberately have no checksum. An entry changes only once, from "on the disk" to something else, and before the disk is
+//! written to. Every mixture of an old and a new page is therefore correct.
 
 use std::collections::BTreeMap;
 
-/// Bytes of a page.
+/// The size of a page.
 pub const MAP_PAGE_BYTES: u64 = 4096;
-/// Chunks of a page.
+/// Chunks per page.
 pub(crate) const PAGE_CHUNKS: u64 = MAP_PAGE_BYTES * 4;
 
 /// Where the content of a chunk is.
@@ -17,9 +17,9 @@ pub(crate) enum Place {
     Disk,
     /// In the store.
     Store,
-    /// Nowhere any more.
+    /// Lost.
     Lost,
-    /// It was all zeroes.
+    /// The chunk was all zeroes.
     Zeroes,
 }
 
@@ -27,17 +27,17 @@ impl Place {
     const ALL: [Place; 4] = [Place::Disk, Place::Store, Place::Lost, Place::Zeroes];
 }
 
-/// See the module. Only pages that say something are in memory.
+/// A snapshot's chunk map. Only non-empty pages are in memory.
 #[derive(Debug, Default)]
 pub struct Map {
     pages: BTreeMap<u32, Box<[u8]>>,
-    /// Chunks in the store, and lost ones.
+    /// The number of chunks in the store. `lost` counts the lost ones.
     stored: u64,
     lost: u64,
 }
 
 impl Map {
-    /// Takes a page as it was written.
+    /// Loads a page that was read from the store.
     pub fn load(&mut self, page: u32, bytes: &[u8]) {
         if bytes.iter().all(|byte| *byte == 0) || bytes.len() as u64 != MAP_PAGE_BYTES {
             return;
@@ -63,7 +63,7 @@ impl Map {
         page.map_or(Place::Disk, |page| Place::ALL[usize::from(page[byte] >> shift & 3)])
     }
 
-    /// Says where a chunk's content is from now on; only once.
+    /// Records a chunk's new location. Only the first call for a chunk has an effect.
     pub(crate) fn put(&mut self, chunk: u64, place: Place) {
         if self.place(chunk) != Place::Disk {
             return;
@@ -79,7 +79,7 @@ impl Map {
         self.pages.get(&page).map_or(&[0; MAP_PAGE_BYTES as usize], |bytes| bytes)
     }
 
-    /// Whether all is as on the disk.
+    /// Whether all chunks are still on the disk.
     pub(crate) fn is_empty(&self) -> bool {
         self.pages.is_empty()
     }

@@ -1,4 +1,4 @@
-//! What an admin says of a volume's data, and of when it goes on.
+//! Administrative actions on a volume's data and its I/O.
 
 use std::ops::Range;
 
@@ -11,42 +11,42 @@ use replicator_wire::{
 use super::verify::whole;
 use super::{Env, Volume};
 
-/// What an admin wants of a volume.
+/// An administrative action on a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wish {
-    /// All of the peer's data are copied to this node.
+    /// Copy all of the peer's data to this node.
     Invalidate,
-    /// All of this node's data are copied to the peer.
+    /// Copy all of this node's data to the peer.
     InvalidatePeer,
-    /// Both disks are compared: these sectors, to the end where that is 0.
+    /// Compare these sectors of both disks. An end of 0 means the end of the device.
     Verify(Range<u64>),
-    /// This node's data are old, though nobody told it so.
+    /// Mark this node's data as outdated.
     Outdate,
-    /// A resync waits, or goes on.
+    /// Pause or resume a resync.
     PauseSync(bool),
-    /// Requests wait, or go on.
+    /// Suspend or resume I/O.
     SuspendIo(bool),
-    /// A new generation begins, and the bitmap counts from the one before: from nothing, if it is cleared. Whoever gets a copy of the
-    /// disk as it is now has that one.
+    /// Start a new generation. The bitmap becomes relative to the previous one, and is optionally cleared. A copy of the disk
+    /// that is taken now has the new generation.
     NewGeneration {
-        /// Nothing differs from the copy.
+        /// Clear the bitmap, because nothing differs from the copy.
         clear_bitmap: bool,
     },
-    /// What both disks have grown by is equal on both.
+    /// Assume that the space by which both disks have grown is identical.
     GrowthIsClean,
-    /// The peer, which is not there, has room for all that this disk has.
+    /// Assume that the absent peer has at least as much space as this disk.
     PeerHasSpace,
-    /// The configuration says anew how much of the disks is used.
+    /// Apply a changed `size` limit from the configuration.
     LimitSize,
-    /// This node was primary, and is to be that again once it is known that the peer did not take over. Until then it has the time to
-    /// come, also where it was gone before.
+    /// Promote this former primary again once it is known that the peer did not take over. The peer has until the given time to
+    /// connect, even if it was already absent before.
     Return(Mono),
-    /// Both disks have the same data, though nobody copied any: the first resync is left out.
+    /// Declare both disks identical without copying, which skips the initial resync.
     DisksAreEqual,
 }
 
 impl Volume {
-    /// Does what an admin wants. [`Event::Answered`] follows.
+    /// Performs an administrative action. [`Event::Answered`] follows.
     pub fn wish(&mut self, env: &mut Env<'_, '_>, wish: Wish) {
         match wish {
             Wish::Invalidate => self.invalidate(env),
@@ -58,7 +58,7 @@ impl Volume {
             Wish::PauseSync(paused) => self.set(env, State { paused_by_user: paused, ..self.state }),
             Wish::SuspendIo(suspended) => {
                 if !suspended && self.state.suspended_fencing {
-                    // Whoever wants that knows what became of the peer.
+                    // By resuming, the administrator asserts that the peer is fenced.
                     self.peer_is_harmless(env);
                 }
                 self.errs_without_data |= !suspended && self.state.suspended_no_data;
@@ -90,7 +90,7 @@ impl Volume {
         }
     }
 
-    /// Requests wait, or go on as far as that was in the way: nobody asks for it now, and nobody gets an answer.
+    /// Sets or clears the user suspension without a waiting caller, so no `Answered` event follows.
     pub fn hold(&mut self, env: &mut Env<'_, '_>, suspended: bool) {
         self.before_resuming(env, suspended);
         self.change(env, State { suspended, ..self.state });
@@ -98,7 +98,7 @@ impl Volume {
         self.advance(env);
     }
 
-    /// A snapshot that was taken during a suspension must have an older superblock than the writes that follow it.
+    /// A snapshot taken during a suspension must have an older superblock than the writes that follow it.
     fn before_resuming(&mut self, env: &mut Env<'_, '_>, stays_suspended: bool) {
         if self.state.suspended && !stays_suspended {
             self.rewrite_superblock(env);
@@ -114,7 +114,7 @@ impl Volume {
         }
     }
 
-    /// A resync waits for another device's, or goes on.
+    /// Pauses a resync for another device's resync, or resumes it.
     pub fn pause_after(&mut self, env: &mut Env<'_, '_>, paused: bool) {
         self.change(env, State { paused_after: paused, ..self.state });
         self.advance(env);

@@ -1,7 +1,7 @@
-//! Bits that are set because of something else than a write of this node's: the peer's bitmap, single blocks that it did not send,
-//! everything before a full resync. And this node's bitmap on its way to the peer.
+//! Bitmap changes that do not come from local writes: merging the peer's bitmap, marking blocks that the peer did not send, and
+//! marking everything for a full resync. This module also sends the local bitmap to the peer.
 //!
-//! Only some pages are in memory, so that all of it goes on step by step while pages come from the disk.
+//! Only some pages are in memory, so all of this proceeds in steps as pages are loaded.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -16,38 +16,38 @@ use replicator_wire::{ConnectionState as Conn, DataPacket, Extent, State, Uuid};
 use super::debt::Marked;
 use super::{Env, Volume, Work, blocks, sectors};
 
-/// Blocks of a page of the bitmap.
+/// Blocks per bitmap page.
 const PAGE_BLOCKS: u64 = 32_768;
-/// Runs that are gathered before a packet is made of them: more do not fit into any.
+/// How many runs are gathered before a packet is built. No packet can hold more.
 const RUNS_MAX: usize = 20_000;
-/// Ranges of bits that wait to be set; beyond that the peer's packets wait.
+/// Maximum number of queued ranges. Beyond it, the peer's packets are not read.
 const MARKS_MAX: usize = 40_000;
 
-/// See the module.
+/// The state of the bitmap exchange and of the queued bit changes.
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
-    /// Blocks whose bits are to be set, or cleared.
+    /// Block ranges whose bits must be set or cleared.
     marks: VecDeque<Mark>,
-    /// How many of them clear bits. A write sets its bits without this queue, so writes wait while there is one.
+    /// How many of the queued marks clear bits. Writes set their bits without this queue, so they wait while there is any.
     clears: usize,
-    /// The page of the first of them, which is held.
+    /// The pinned page of the first queued mark.
     held: Option<u32>,
     outgoing: Option<Outgoing>,
-    /// What is still to come of the peer's bitmap.
+    /// The decoder for the rest of the peer's bitmap.
     incoming: Option<Receiver>,
-    /// The peer's bitmap is here whole, and this node's is on its way whole.
+    /// The peer's bitmap has been fully received. `is_sent` means that the local one has been fully sent.
     is_received: bool,
     is_sent: bool,
     durable: Durable,
-    /// Somebody wanted to know before a resync begins.
+    /// The state of the `BeforeResync` notification.
     pub(super) asked: Asked,
-    /// The source began before all bits were set here.
+    /// The source's sync UUID, if it arrived before all bits were set here.
     pub(super) early_uuid: Option<Uuid>,
-    /// What the target is to be told once this disk has it.
+    /// The sync UUID to send to the target once it is on this disk.
     pub(super) sync_uuid: Option<Uuid>,
 }
 
-/// Whether somebody was asked for something, and has answered.
+/// Whether a notification was sent, and whether it has been answered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Asked {
     #[default]
@@ -56,13 +56,13 @@ pub(super) enum Asked {
     Yes,
 }
 
-/// Whether the disk of a source has everything for good that was written on connections before. What only its cache has could be lost
-/// after the target has it, and no bit would say so.
+/// Whether the source's disk has flushed all writes from earlier connections. Data that is only in its cache could be lost after
+/// the target has received it, and no bit would record that.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Durable {
     #[default]
     No,
-    /// The work that flushes.
+    /// The key of the flush in flight.
     Asked(usize),
     Yes,
 }
@@ -78,7 +78,7 @@ struct Outgoing {
     sender: Sender,
     cursor: Cursor,
     runs: VecDeque<Range<u64>>,
-    /// No runs follow.
+    /// No more runs follow.
     is_last: bool,
 }
 
@@ -87,12 +87,12 @@ impl Exchange {
         self.marks.is_empty() && self.outgoing.is_none()
     }
 
-    /// Whether both bitmaps are known on both sides, and every mark is made.
+    /// Whether both nodes have both bitmaps and all queued marks are applied.
     pub(super) fn is_over(&self) -> bool {
         self.is_received && self.is_sent && self.is_idle()
     }
 
-    /// Whether all bits are set that are to be.
+    /// Whether all queued marks are applied.
     pub(super) fn has_all_marks(&self) -> bool {
         self.marks.is_empty()
     }
@@ -102,7 +102,7 @@ impl Exchange {
         self.clears > 0
     }
 
-    /// A new exchange.
+    /// Resets the state for a new exchange.
     pub(super) fn restart(&mut self) {
         (self.incoming, self.is_received, self.is_sent) = (None, false, false);
         (self.durable, self.asked, self.sync_uuid) = (Durable::No, Asked::No, None);
@@ -110,14 +110,14 @@ impl Exchange {
 }
 
 impl Volume {
-    /// Blocks may differ from the peer's.
+    /// Queues blocks to be marked as out of sync.
     pub(super) fn mark(&mut self, blocks: Range<u64>) {
         if !blocks.is_empty() {
             self.bitmaps.marks.push_back(Mark { blocks, differ: true });
         }
     }
 
-    /// Everything may differ.
+    /// Marks all blocks as out of sync.
     pub(super) fn mark_all(&mut self) {
         self.forget_spare();
         if let Some(disk) = &mut self.disk {
@@ -127,7 +127,7 @@ impl Volume {
         }
     }
 
-    /// Nothing differs.
+    /// Marks all blocks as in sync.
     pub(super) fn clear_all(&mut self) {
         if let Some(disk) = &mut self.disk {
             let blocks = disk.metadata.bitmap().blocks();
@@ -144,7 +144,7 @@ impl Volume {
         !std::mem::take(&mut self.bitmaps.marks).is_empty()
     }
 
-    /// The peer wrote something that it did not send.
+    /// Marks blocks that the peer wrote but did not send.
     pub fn take_out_of_sync(&mut self, env: &mut Env<'_, '_>, extent: Extent) {
         if sectors(extent).end > self.met.size_sectors() {
             return self.break_off(env, format!("OUT_OF_SYNC beyond the end of the device: {extent:?}"));
@@ -154,12 +154,12 @@ impl Volume {
         self.advance(env);
     }
 
-    /// Whether the peer's packets have to wait.
+    /// Whether to stop reading the peer's packets.
     pub fn is_busy(&self) -> bool {
         self.bitmaps.marks.len() > MARKS_MAX || self.is_serving_enough() || self.has_many_peer_writes()
     }
 
-    /// Starts to send this node's bitmap.
+    /// Starts sending this node's bitmap.
     pub(super) fn send_bitmap(&mut self, env: &mut Env<'_, '_>) {
         let (Some(disk), Some(line)) = (&mut self.disk, env.line.as_ref()) else { return };
         let blocks = disk.metadata.bitmap().blocks();
@@ -170,11 +170,11 @@ impl Volume {
         self.bitmaps.outgoing = Some(outgoing);
     }
 
-    /// A packet of the peer's bitmap.
+    /// Handles a packet of the peer's bitmap.
     pub fn take_bitmap(&mut self, env: &mut Env<'_, '_>, packet: &DataPacket, payload: &Bufs) {
         let Some(disk) = &mut self.disk else { return };
         if self.has_lost_disk && !matches!(self.state.connection, Conn::WFBitMapS | Conn::WFBitMapT) {
-            // The rest of one that makes no sense any more.
+            // Ignore the rest of a bitmap that has become obsolete.
             return;
         }
         let blocks = disk.metadata.bitmap().blocks();
@@ -190,17 +190,17 @@ impl Volume {
         self.advance(env);
     }
 
-    /// Goes on as far as pages are there. Whether anything moved.
+    /// Proceeds as far as pages are loaded. Returns whether there was progress.
     pub(super) fn advance_bitmaps(&mut self, env: &mut Env<'_, '_>) -> bool {
         let mut moved = self.advance_marks(env);
-        // What is sent has all marks in it.
+        // The bitmap that is sent must include all queued marks.
         if !self.bitmaps.marks.is_empty() || self.is_saving() {
             return moved;
         }
         let connection = self.state.connection;
         let sends = match connection {
             Conn::WFBitMapS => true,
-            // The target answers with both in one.
+            // The target replies with the union of both bitmaps.
             Conn::WFBitMapT => self.bitmaps.is_received,
             _ => false,
         };
@@ -222,7 +222,7 @@ impl Volume {
         moved
     }
 
-    /// All bits are set for a resync that somebody asked for.
+    /// Starts a requested full resync, now that all bits are set.
     fn begin_full_resync(&mut self, env: &mut Env<'_, '_>) -> bool {
         if self.state.connection == Conn::StartingSyncS {
             return self.begins_source(env);
@@ -234,12 +234,12 @@ impl Volume {
         true
     }
 
-    /// Begins a resync from this node as soon as that may be. Whether it has begun.
+    /// Starts a resync from this node as soon as that is allowed. Returns whether it has started.
     pub(super) fn begins_source(&mut self, env: &mut Env<'_, '_>) -> bool {
         self.may_resync(env) && self.is_source_durable(env) && self.begin_source(env)
     }
 
-    /// Whether a flush covers the peer's writes of connections before; begins one.
+    /// Whether a flush covers the peer's writes from earlier connections. Starts one if necessary.
     fn is_source_durable(&mut self, env: &mut Env<'_, '_>) -> bool {
         let is_old = |work: &Work| matches!(work, Work::PeerWrite(write) if write.is_old());
         if self.bitmaps.durable == Durable::No && !self.works.iter().any(|(_, work)| is_old(work)) {
@@ -266,7 +266,7 @@ impl Volume {
         let mut failed = false;
         while let Some(first) = self.bitmaps.marks.front_mut() {
             let page = Bitmap::page_of(first.blocks.start);
-            // A page without bits need not be read to clear it: that is every page of a new device.
+            // An empty page need not be read in order to clear it. On a new device, that applies to every page.
             let is_clear = !first.differ && self.bitmaps.held.is_none() && bitmap.is_empty(page);
             if self.bitmaps.held.is_none() && !is_clear {
                 match bitmap.hold(page) {
@@ -318,7 +318,7 @@ impl Volume {
                 match disk.metadata.bitmap().next_blocks(&mut outgoing.cursor) {
                     Ok(Found::Blocks(run)) => {
                         match outgoing.runs.back_mut().filter(|last| last.end == run.start) {
-                            // A run may go on over the end of a page.
+                            // A run may continue across a page boundary.
                             Some(last) => last.end = run.end,
                             None => outgoing.runs.push_back(run),
                         }
@@ -357,7 +357,7 @@ impl Volume {
         }
     }
 
-    /// The connection is gone. Marks are made all the same.
+    /// Stops the exchange after a disconnect. Queued marks are still applied.
     pub(super) fn stop_exchange(&mut self) {
         if let (Some(disk), Some(mut outgoing)) = (&mut self.disk, self.bitmaps.outgoing.take()) {
             disk.metadata.bitmap().close(&mut outgoing.cursor);

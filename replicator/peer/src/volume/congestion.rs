@@ -1,4 +1,5 @@
-//! A link that takes less than users write (protocol A, `on-congestion pull-ahead`): this node goes ahead and only notes what it writes.
+//! Congestion handling (protocol A, `on-congestion pull-ahead`). If writes arrive faster than the link can carry them, this node
+//! goes Ahead and only marks them in the bitmap.
 //!
 //! ```text
 //!   Connected ─▶ Ahead ── all that was sent is on the peer's disk, and a pause is over ─▶ SyncSource ─▶ Connected
@@ -6,7 +7,7 @@
 //!                  └───────────────────────── congested again: the next pause is longer ◀────┘
 //! ```
 //!
-//! A link that is too slow for long would otherwise begin a resync each second, and end none.
+//! Without this backoff, a link that stays too slow would start a resync every second and never finish one.
 
 use std::time::Duration;
 
@@ -18,17 +19,17 @@ use super::{Env, Volume, Work};
 use crate::api::{HangUp, Output};
 use crate::line::Line;
 
-/// Before the first resync, and the longest time before one.
+/// The initial and the maximum delay before a resync.
 const PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(64);
 
-/// See the module.
+/// The backoff state of Ahead mode.
 #[derive(Debug, Default)]
 pub(super) struct Ahead {
-    /// When this node went ahead for the last time, and the pause that follows.
+    /// When this node last went Ahead. `pause` is the delay that follows.
     since: Option<Mono>,
     pause: Duration,
-    /// The end of the pause, and whether it came.
+    /// When the delay ends. `is_over` records that it has.
     due: Option<Mono>,
     is_over: bool,
 }
@@ -44,7 +45,7 @@ impl Ahead {
         (self.since, self.due, self.is_over) = (Some(now), None, false);
     }
 
-    /// Whether the pause is over; it begins with the first call.
+    /// Whether the delay has expired. It starts with the first call.
     fn is_over(&mut self, now: Mono) -> bool {
         let due = *self.due.get_or_insert(now + self.pause);
         self.is_over |= now >= due;
@@ -53,25 +54,25 @@ impl Ahead {
 }
 
 impl Volume {
-    /// Whether a write has to wait: for an old peer that has this node's bitmap, and cannot be told of more blocks; or until the link has
-    /// taken more. Only by protocol A nobody waits for the peer anyway.
+    /// Whether a write must wait. It waits for an old peer that has this node's bitmap and cannot be told of further blocks. It
+    /// also waits for a full link under protocol A, the only protocol in which writes do not wait for the peer anyway.
     pub(super) fn has_to_wait(&self, env: &Env<'_, '_>) -> bool {
         let is_told = |line: &Line| line.agreed.dialect.has_out_of_sync();
         if self.state.connection == Conn::WFBitMapS && !env.line.as_ref().is_none_or(is_told) {
             return true;
         }
-        // Who goes ahead does so before.
+        // With pull-ahead, the node goes Ahead before it reaches this limit.
         let most = self.config.congestion.map_or(0, |rule| rule.bytes * 2).max(self.config.sent_bytes_max);
         let is_full = |line: &Line| line.agreed.protocol == Protocol::A && line.sent.bytes() >= most;
         self.mirrors() && env.line.as_ref().is_some_and(is_full)
     }
 
-    /// Whether users wait for the link, or would if this node had not gone ahead.
+    /// Whether writes are waiting for the link, or would be if this node had not gone Ahead.
     pub fn is_congested(&self) -> bool {
         !self.unsent.is_empty() || self.state.connection == Conn::Ahead
     }
 
-    /// Goes on with writes that waited for the link. Whether there were any.
+    /// Resumes writes that were waiting for the link. Returns whether there were any.
     pub(super) fn advance_unsent(&mut self, env: &mut Env<'_, '_>) -> bool {
         let mut moved = false;
         while !self.has_to_wait(env)
@@ -83,7 +84,7 @@ impl Volume {
         moved
     }
 
-    /// Before a write: goes ahead, or ends the connection, where too much is under way to the peer.
+    /// Goes Ahead or disconnects if too much is in transit to the peer. Called before each write.
     pub(super) fn look_at_congestion(&mut self, env: &mut Env<'_, '_>) {
         let (Some(rule), Some(line), Some(disk)) =
             (self.config.congestion, env.line.as_ref(), self.disk.as_ref())
@@ -108,7 +109,7 @@ impl Volume {
         self.cancel_served(env);
     }
 
-    /// Copies what was noted, once there is room for it.
+    /// Starts the resync of the marked blocks once the link has drained.
     pub(super) fn advance_ahead(&mut self, env: &mut Env<'_, '_>) -> bool {
         if self.state.connection != Conn::Ahead {
             self.ahead.due = None;
@@ -121,7 +122,7 @@ impl Volume {
         self.ahead.is_over(env.cx.now) && self.begins_source(env)
     }
 
-    /// The peer goes ahead: what it said that it would send does not come.
+    /// Handles a resync request that the peer cancelled because it went Ahead.
     pub fn take_cancelled(&mut self, env: &mut Env<'_, '_>, ack: &BlockAck) {
         let is_it = |key: &usize| matches!(self.works.get(*key), Some(Work::Fetch(f)) if f.is_named(ack.id));
         match self.find_asked(ack.extent).filter(is_it) {
@@ -136,7 +137,7 @@ impl Volume {
         self.advance(env);
     }
 
-    /// Tells the peer that blocks of a resync do not come.
+    /// Tells the peer that its resync request is cancelled.
     pub(super) fn call_off(&mut self, env: &mut Env<'_, '_>, extent: Extent, id: replicator_wire::BlockId) {
         let seq = self.next_seq();
         self.answer(env, MetaPacket::RsCancel(BlockAck { extent, id, seq }));

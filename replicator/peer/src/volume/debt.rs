@@ -1,27 +1,29 @@
-//! Bits that are in memory alone, and what the superblock says until they are on the medium.
+//! Dirty metadata: bitmap bits that are only in memory, and the superblock flags that cover them until they are on stable
+//! storage.
 //!
 //! ```text
 //!   primary ─▶ secondary: all that was answered is durable ─▶ its bits are on the medium ─▶ the superblock says "secondary"
 //!   all blocks differ: the superblock says so ─▶ all bits are set ─▶ they are on the medium ─▶ it says so no more
 //! ```
 //!
-//! A disk whose superblock says "primary" has its log applied before it is used again, and that covers what a primary wrote alone.
+//! If a superblock says "primary", the activity log is applied before the disk is used again, which covers what the primary wrote
+//! alone.
 
 use replicator_ondisk::bitmap::Version;
 use replicator_wire::Role;
 
 use super::{Env, Volume, Work};
 
-/// How far a disk is from what its superblock is to say.
+/// What must still be persisted before the superblock may say "secondary".
 #[derive(Debug, Default)]
 pub(super) enum Debt {
     #[default]
     None,
-    /// It is a primary's.
+    /// The node is primary.
     Primary,
-    /// It was. What was answered up to then is to be durable.
+    /// The node has demoted. This many completed writes must become durable.
     Answers(u64),
-    /// Pages of the bitmap that are to be on the medium.
+    /// These bitmap pages must reach stable storage.
     Pages(Vec<(u32, Version)>),
 }
 
@@ -31,27 +33,27 @@ impl Debt {
     }
 }
 
-/// Whether the medium knows that all blocks may differ.
+/// Whether stable storage records that all blocks are out of sync.
 #[derive(Debug, Default)]
 pub(super) enum Marked {
     #[default]
     Yes,
-    /// The superblock is to say it.
+    /// The superblock has yet to record it.
     Not,
-    /// It does.
+    /// The superblock records it.
     Said,
-    /// Pages that are to be on the medium.
+    /// These bitmap pages must reach stable storage.
     Pages(Vec<(u32, Version)>),
 }
 
 impl Volume {
-    /// Whether the medium says all that it has to say of a node that is no primary, and has no bits that are over.
+    /// Whether the on-disk metadata is up to date for a secondary, and has no stale bits.
     pub fn is_settled(&mut self) -> bool {
         let is_settled = |disk: &mut super::Disk| disk.debt.is_none() && disk.metadata.bitmap().is_clean();
         self.disk.as_mut().is_none_or(is_settled) && !self.is_saving()
     }
 
-    /// Pays what a demotion leaves. Whether anything moved.
+    /// Persists the dirty metadata after a demotion. Returns whether there was progress.
     pub(super) fn advance_debt(&mut self, env: &mut Env<'_, '_>) -> bool {
         let Some(disk) = &mut self.disk else { return false };
         if self.state.role == Role::Primary {
@@ -86,7 +88,7 @@ impl Volume {
         true
     }
 
-    /// Has the bitmap written in which all blocks differ. Whether anything moved.
+    /// Persists a bitmap in which all blocks are marked. Returns whether there was progress.
     pub(super) fn advance_marked(&mut self, env: &mut Env<'_, '_>) -> bool {
         let is_set = self.bitmaps.has_all_marks();
         let Some(disk) = &mut self.disk else { return false };

@@ -1,4 +1,4 @@
-//! Which blocks may differ from the peer's, for people who want to know.
+//! Lists the out-of-sync blocks for an administrator.
 
 use std::ops::Range;
 
@@ -6,17 +6,17 @@ use replicator_ondisk::bitmap::{Cursor, Found};
 
 use super::{Env, Volume};
 
-/// A part of the answer.
+/// One batch of the list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Differing {
-    /// Runs of blocks of 4 KiB; one may go on where the last one ended.
+    /// Runs of 4 KiB blocks. A run may start where the previous one ends.
     pub runs: Vec<Range<u64>>,
-    /// The block at which to ask again: there are more, or their bits are being read. None: that was all.
+    /// The block from which to continue, if there are more runs or their page is still being read. `None` at the end.
     pub next: Option<u64>,
 }
 
 impl Volume {
-    /// Blocks from `from` on that may differ, in `most` runs or fewer. None without a disk whose bitmap can be read.
+    /// Lists up to `most` runs of out-of-sync blocks, starting at `from`. `None` if there is no disk with a readable bitmap.
     pub fn differing(&mut self, env: &mut Env<'_, '_>, from: u64, most: usize) -> Option<Differing> {
         let bitmap = self.disk.as_mut()?.metadata.bitmap();
         let mut cursor = Cursor::at(from);
@@ -32,7 +32,7 @@ impl Volume {
                 Found::End => break,
             }
         }
-        // A page that is being read stays for the next time.
+        // A page that is being read stays cached for the next call.
         bitmap.close(&mut cursor);
         self.advance(env);
         Some(found)

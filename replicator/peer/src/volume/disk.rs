@@ -1,7 +1,7 @@
-//! This node's disk: how it comes, and how it goes.
+//! Attaching and detaching the local disk.
 //!
-//! One that comes while both nodes are connected is worth nothing before both have compared what they have. One that goes in order goes
-//! with everything on it; one that fails goes as it is, if the peer has the data.
+//! A disk that is attached while the nodes are connected is not trusted until they have compared their generations. An orderly
+//! detach first persists everything. A failed disk is detached as it is, if the peer has the data.
 
 use block::{IoError, IoErrorKind, Request};
 use replicator_ondisk::{Flags, Metadata, Superblock};
@@ -17,31 +17,31 @@ pub(super) struct Disk {
     pub attachment: Attachment,
     pub metadata: Metadata,
     pub superblock: Superblock,
-    /// All blocks may differ, whatever its bitmap says: that is being written, or moved.
+    /// All blocks count as out of sync regardless of the bitmap, because the bitmap is being written or moved.
     pub all_differ: bool,
-    /// What its superblock says that it is worth.
+    /// The disk state according to its superblock.
     pub found: DiskState,
-    /// How often the superblock changed, and the last change that is on the medium.
+    /// The number of superblock changes. `saved` is the last one that is on stable storage.
     pub saves: u64,
     pub saved: u64,
     pub is_being_saved: bool,
-    /// The peer was there when it was used last, and nobody knows what became of that.
+    /// The peer was connected when the disk was last used, and its state since then is unknown.
     pub was_connected: bool,
-    /// It was a primary's when that crashed, and the peer does not have everything of it yet.
+    /// The disk belonged to a primary that crashed, and the peer has not been fully resynced since.
     pub crashed_primary: bool,
-    /// It had been one before this process had it, maybe with its machine.
+    /// The crash flag was already set when this process attached the disk. That crash may have included the host.
     pub crashed_before: bool,
-    /// What its superblock may not deny yet.
+    /// What must be persisted before the superblock's flags may be cleared.
     pub debt: Debt,
     pub marked: Marked,
 }
 
-/// Whether the disk is being given back.
+/// The progress of a detach.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Going {
     #[default]
     No,
-    /// Nothing new goes to it.
+    /// No new requests go to the disk.
     InOrder,
     Flushing,
     Flushed,
@@ -49,7 +49,7 @@ pub(super) enum Going {
 }
 
 impl Volume {
-    /// A disk is there. Its state follows from what its superblock says, and from the peer where that is there.
+    /// Attaches a disk. Its state follows from its superblock and, if connected, from the peer.
     pub fn attach(&mut self, env: &mut Env<'_, '_>, attachment: Attachment) -> Result<(), IoError> {
         let superblock = attachment.superblock;
         let sectors = self.met.sizes.attached(&attachment, self.config.size_sectors);
@@ -80,10 +80,10 @@ impl Volume {
             marked: Marked::Yes,
         });
         if superblock.flags.has(Flags::FULL_SYNC) {
-            // Its bitmap was being moved when somebody was interrupted.
+            // A move of its bitmap was interrupted.
             self.mark_all();
         }
-        // While both greet each other, the peer has been told of no disk already.
+        // If the handshake has started, the peer has already been told that this node is diskless.
         let new = if self.state.connection >= Conn::WFReportParams {
             State { disk: DiskState::Attaching, ..self.state }
         } else {
@@ -94,13 +94,13 @@ impl Volume {
         Ok(())
     }
 
-    /// Tells a peer that is there of a new disk, once its bits are counted.
+    /// Announces a new disk to the connected peer, once its bits are counted.
     pub(super) fn advance_joining(&mut self, env: &mut Env<'_, '_>) -> bool {
         let is_due = self.state.disk == DiskState::Attaching && self.state.connection >= Conn::Connected;
         if !is_due || !self.can_meet() {
             return false;
         }
-        // What the peer has now is said in answer to this.
+        // The peer replies with its current generations.
         self.met.uuids = None;
         self.change(env, State { disk: DiskState::Negotiating, ..self.state });
         self.say_sizes(env);
@@ -109,7 +109,7 @@ impl Volume {
         true
     }
 
-    /// What the disk is worth once there is nobody to compare it with, or both have done that.
+    /// The disk's own state, which applies if there is no peer to compare with or after the comparison.
     pub(super) fn own_disk(&self) -> DiskState {
         match (self.state.disk, &self.disk) {
             (DiskState::Attaching | DiskState::Negotiating, Some(disk)) => disk.found,
@@ -117,7 +117,7 @@ impl Volume {
         }
     }
 
-    /// Gives the disk back, once everything is on it. [`Event::Detached`] follows. The peer has agreed.
+    /// Detaches the disk once everything is persisted. The peer has agreed. [`Event::Detached`] follows.
     pub(super) fn let_disk_go(&mut self, env: &mut Env<'_, '_>) {
         if self.disk.is_some() && self.going == Going::No {
             self.rewrite_superblock(env);
@@ -126,13 +126,13 @@ impl Volume {
         }
     }
 
-    /// Lets go of the disk as soon as nothing of it is in memory alone. Whether anything moved.
+    /// Releases the disk as soon as none of its state is only in memory. Returns whether there was progress.
     pub(super) fn advance_going(&mut self, env: &mut Env<'_, '_>) -> bool {
         if self.going == Going::No || self.disk_ios > 0 {
             return false;
         }
         if self.going == Going::Flushed {
-            // What waits for the log goes on without it.
+            // Writes that are waiting for the activity log continue without the disk.
             self.end_trail();
             if self.waits_for_log() {
                 return false;
@@ -174,15 +174,15 @@ impl Volume {
     pub(super) fn last_flushed(&mut self, env: &mut Env<'_, '_>, key: usize, result: Result<(), IoError>) {
         self.works.try_remove(key);
         match result {
-            // It may have failed meanwhile.
+            // The disk may have failed in the meantime.
             Ok(()) if self.going == Going::Flushing => self.going = Going::Flushed,
             Ok(()) => {}
             Err(_) => self.fail_disk(env),
         }
     }
 
-    /// The disk could not read or write data. It goes where the peer has them; otherwise whoever asked hears of it, and all the rest of
-    /// the only disk can still be used.
+    /// Handles a failed data read or write. The disk is detached if the peer has the data. Otherwise, the request fails, and the
+    /// rest of the only copy stays usable.
     pub(super) fn data_failed(&mut self, env: &mut Env<'_, '_>) {
         let state = &self.state;
         let peer_has_data = state.connection >= Conn::Connected && state.peer_disk == DiskState::UpToDate;
@@ -192,8 +192,8 @@ impl Volume {
         self.tell(env, Event::DiskErrs);
     }
 
-    /// The disk could not read what the peer wants to copy or to compare. Nothing is lost by that: a disk that has more than the peer's
-    /// stays, and the block goes on to differ.
+    /// Handles a failed read for a resync or verify. No data is lost, so a disk that is newer than the peer's stays attached and
+    /// the block stays out of sync.
     pub(super) fn copy_failed(&mut self, env: &mut Env<'_, '_>) {
         if self.state.peer_disk == DiskState::UpToDate {
             return self.fail_disk(env);
@@ -201,14 +201,14 @@ impl Volume {
         self.tell(env, Event::DiskErrs);
     }
 
-    /// The disk cannot be used any more: what the peer has goes on.
+    /// Detaches a failed disk. I/O continues with the peer's data.
     pub(super) fn fail_disk(&mut self, env: &mut Env<'_, '_>) {
         if self.disk.is_none() || self.going == Going::Failed {
             return;
         }
         self.going = Going::Failed;
         let alone = self.state.connection < Conn::Connected && self.state.peer_disk == DiskState::Outdated;
-        // Also where it is no primary any more: it may have given up a moment ago.
+        // This also applies to a secondary, which may have demoted a moment ago.
         let has_more = self.disk.as_ref().is_some_and(|disk| disk.superblock.bitmap & !1 != 0);
         self.lost_newest = alone && (self.state.role == Role::Primary || has_more);
         if let Some(disk) = &mut self.disk {

@@ -1,39 +1,40 @@
-//! Writes that had begun, and begin anew: a disk or the peer was lost before they were answered.
+//! Displaced writes: writes that had started and must restart, because a disk or the peer was lost before they completed.
 //!
-//! They have no range meanwhile: what they wait for may need it. Their users may have read them already, so no newer request to the same
-//! blocks goes before them. Those wait here, with neither a range nor a place in the log.
+//! A displaced write holds no range lock, because whatever it waits for may need the range. Applications may have read its data
+//! already, so no newer request to the same blocks may overtake it. Such requests wait here, with neither a range lock nor an
+//! activity log extent.
 
 use std::ops::Range;
 
 use super::{Env, Volume, Work};
 use crate::ranges::Use;
 
-/// See the module.
+/// The displaced writes, and the requests that wait for them.
 #[derive(Debug, Default)]
 pub(super) struct Displaced {
     writes: Vec<(usize, Range<u64>)>,
-    /// Reads and writes that stand behind them.
+    /// Reads and writes that are queued behind a displaced write.
     behind: Vec<usize>,
-    /// Some of those may go on.
+    /// Some of the queued requests may be able to proceed.
     has_moved: bool,
 }
 
 impl Displaced {
-    /// A write gave its range back.
+    /// Records a write that has released its range.
     pub(super) fn add(&mut self, key: usize, sectors: &Range<u64>) {
         if !self.writes.iter().any(|(known, _)| *known == key) {
             self.writes.push((key, sectors.clone()));
         }
     }
 
-    /// It has its range again, or is over.
+    /// Removes a write that has regained its range or has finished.
     pub(super) fn remove(&mut self, key: usize) {
         let before = self.writes.len();
         self.writes.retain(|(known, _)| *known != key);
         self.has_moved |= self.writes.len() < before;
     }
 
-    /// Whether a request has to wait for one of them.
+    /// Whether a request must wait for a displaced write.
     fn precedes(&self, key: usize, sectors: &Range<u64>) -> bool {
         let older = self.writes.iter().take_while(|(known, _)| *known != key);
         older.into_iter().any(|(_, held)| held.start < sectors.end && sectors.start < held.end)
@@ -41,7 +42,7 @@ impl Displaced {
 }
 
 impl Volume {
-    /// Has a request wait where an older write is to go first. The caller gives back what it holds.
+    /// Queues a request if an older write must go first. The caller then releases whatever the request holds.
     pub(super) fn stands_behind(&mut self, key: usize, sectors: &Range<u64>) -> bool {
         let waits = self.displaced.precedes(key, sectors);
         if waits {
@@ -50,7 +51,7 @@ impl Volume {
         waits
     }
 
-    /// Goes on with what stood behind a write that has its place again. Whether there was anything.
+    /// Resumes requests that were queued behind a write that is no longer displaced. Returns whether there were any.
     pub(super) fn advance_displaced(&mut self, env: &mut Env<'_, '_>) -> bool {
         if !std::mem::take(&mut self.displaced.has_moved) {
             return false;

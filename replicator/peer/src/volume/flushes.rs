@@ -1,4 +1,4 @@
-//! Flushes of this node's users: what was answered before is durable on both sides.
+//! Application flushes, which make all completed writes durable on both nodes.
 
 use block::{Bufs, IoError, IoErrorKind, Request};
 use replicator_wire::{DataPacket, Protocol};
@@ -9,12 +9,12 @@ use crate::api::Output;
 use crate::epochs::Epoch;
 use crate::line::Line;
 
-/// A user's flush.
+/// An application's flush.
 #[derive(Debug)]
 pub(super) struct Flush {
     request: Option<Request>,
     covers: u64,
-    /// The peer has to have this epoch.
+    /// The epoch that must be durable on the peer.
     epoch: Option<Epoch>,
     is_lost: bool,
 }
@@ -24,7 +24,7 @@ impl Flush {
         self.request
     }
 
-    /// The peer is lost, and may not have everything.
+    /// Records that the peer was lost and may lack some writes.
     pub(super) fn lose_peer(&mut self) {
         self.is_lost |= self.epoch.take().is_some();
     }
@@ -32,7 +32,7 @@ impl Flush {
 
 impl Volume {
     pub(super) fn new_flush(&mut self, env: &mut Env<'_, '_>, request: Request) {
-        // By protocol A and B nobody waits for the peer's disk.
+        // Protocols A and B do not wait for the peer's disk.
         let waits = |line: &&Line| line.agreed.protocol == Protocol::C;
         let epoch = env.line.as_ref().filter(waits).and_then(|l| l.sent.newest());
         if let Some(barrier) = env.line.as_mut().and_then(|l| l.sent.close()) {
@@ -67,7 +67,7 @@ impl Volume {
         self.try_end_flush(env, key);
     }
 
-    /// The peer has more epochs.
+    /// Rechecks the waiting flushes after the peer has acknowledged more epochs.
     pub(super) fn look_at_flushes(&mut self, env: &mut Env<'_, '_>) {
         for key in std::mem::take(&mut self.flushing) {
             self.try_end_flush(env, key);
@@ -83,10 +83,10 @@ impl Volume {
         if !flush.is_lost && flush.epoch.is_some_and(|epoch| !durable(epoch)) {
             return self.flushing.push(key);
         }
-        // What this node has of data that count elsewhere goes with the next resync, however well it was flushed.
+        // If the valid data is elsewhere, the next resync overwrites this node's copy, even if it was flushed.
         let is_there = self.has_data() || self.mirrors();
         if flush.is_lost || !self.mirrors() {
-            // The only disk that has it for good has to say that it is the newer one.
+            // The only disk on which the data is durable must first record that it is the newer one.
             if self.is_frozen() {
                 return self.stalled.push(key);
             }
@@ -99,7 +99,7 @@ impl Volume {
         }
     }
 
-    /// The peer has another epoch for good.
+    /// Handles an epoch that has become durable on the peer.
     pub fn peer_is_durable(&mut self, env: &mut Env<'_, '_>) {
         self.look_at_flushes(env);
         self.advance(env);

@@ -1,4 +1,4 @@
-//! Generations of this node's data, and what its superblock says of them.
+//! This node's data generations, and the superblock that records them.
 
 use replicator_ondisk::{Flags, Superblock};
 use replicator_wire::{DiskState, Role, State, Uuid, UuidFlags, Uuids};
@@ -9,7 +9,7 @@ use crate::api::{Event, Output};
 use crate::generation::RESYNC_STEP;
 use crate::state::{Fencing, Rules};
 
-/// The generations that a superblock has.
+/// The generations in a superblock.
 pub(super) fn of(superblock: &Superblock) -> Uuids {
     Uuids {
         current: Uuid(superblock.current),
@@ -25,19 +25,19 @@ pub(super) fn put(superblock: &mut Superblock, uuids: &Uuids) {
     superblock.history = uuids.history.map(|uuid| uuid.0);
 }
 
-/// Whether the disk was a primary's that did not end as one.
+/// Whether the disk belonged to a primary that did not shut down cleanly.
 pub(super) fn has_crashed(superblock: &Superblock) -> bool {
     superblock.flags.has(Flags::CRASHED_PRIMARY) || superblock.flags.has(Flags::PRIMARY)
 }
 
-/// What the disk is worth, and what is known of the peer's.
+/// The states of the local disk and the peer's disk according to a superblock.
 pub(super) fn states(superblock: &Superblock, rules: &Rules) -> (DiskState, DiskState) {
     let flags = superblock.flags;
     let peer = if flags.has(Flags::PEER_OUTDATED) { DiskState::Outdated } else { DiskState::DUnknown };
     let own = match (flags.has(Flags::CONSISTENT), flags.has(Flags::WAS_UP_TO_DATE)) {
         (false, _) => DiskState::Inconsistent,
         (true, false) => DiskState::Outdated,
-        // Whether the peer has newer data is known once it is there, or could not go on.
+        // With fencing, the disk is only Consistent until the peer connects or is known to have been unable to continue.
         (true, true) if peer == DiskState::Outdated || rules.fencing == Fencing::DontCare => {
             DiskState::UpToDate
         }
@@ -52,9 +52,9 @@ fn retire(uuids: &mut Uuids, old: Uuid) {
 }
 
 impl Volume {
-    /// What this node says of its generations.
+    /// The generations that this node reports to its peer.
     pub(super) fn own_uuids(&mut self, discard: bool) -> Option<Uuids> {
-        // While a disk that got another size is counted anew, what was said before holds.
+        // While a resized bitmap is being recounted, report the previous count.
         let bits_set = self.out_of_sync().or(self.met.bits_set)?;
         self.met.bits_set = Some(bits_set);
         let disk = self.disk.as_ref()?;
@@ -66,7 +66,7 @@ impl Volume {
         Some(Uuids { bits_set, flags, ..of(&disk.superblock) })
     }
 
-    /// Has the superblock written as `change` leaves it, with what follows from the state.
+    /// Applies `change` to the generations, updates the flags from the state, and writes the superblock.
     pub(super) fn save(&mut self, env: &mut Env<'_, '_>, change: impl FnOnce(&mut Uuids)) {
         let state = self.state;
         let Some(disk) = &mut self.disk else { return };
@@ -78,7 +78,7 @@ impl Volume {
         uuids.current = Uuid(uuids.current.0 & !1 | mark);
         put(&mut disk.superblock, &uuids);
         if state.disk >= DiskState::Inconsistent {
-            // A disk that comes or goes is worth what it was.
+            // A disk that is being attached or detached keeps its recorded state.
             disk.superblock.flags = flags(&state, disk, before.flags);
         } else if self.going == Going::Flushed {
             disk.superblock.flags = before.flags.with(Flags::PRIMARY, primary);
@@ -94,7 +94,7 @@ impl Volume {
         self.save_superblock(env);
     }
 
-    /// The disk goes, and others go on: whoever finds it has to know that it is old. If it cannot be written any more, nothing waits for that.
+    /// Marks a departing disk as outdated, because the others continue without it. If the write fails, nothing waits for it.
     pub(super) fn mark_outdated(&mut self, env: &mut Env<'_, '_>) {
         if let Some(disk) = &mut self.disk {
             disk.superblock.flags = disk.superblock.flags.with(Flags::WAS_UP_TO_DATE, false);
@@ -115,7 +115,7 @@ impl Volume {
         self.write_superblock(env);
     }
 
-    /// One after the other: a disk may do two writes in any order, and the older one would stay.
+    /// Writes one superblock at a time, because a disk may reorder two writes and leave the older one.
     pub(super) fn write_superblock(&mut self, env: &mut Env<'_, '_>) {
         let Some(disk) = self.disk.as_mut().filter(|disk| !disk.is_being_saved) else { return };
         disk.is_being_saved = true;
@@ -124,7 +124,8 @@ impl Volume {
         env.out.push_back(Output::Superblock { volume: self.config.number, number, superblock });
     }
 
-    /// What the metadata call the disk, and its snapshots. Without names they get some, which are there before data are written again.
+    /// The device UUID and snapshot ID from the metadata. Missing ones are generated, and persisted before any further data is
+    /// written.
     pub fn name_snapshots(&mut self, env: &mut Env<'_, '_>) -> Option<[u64; 2]> {
         let disk = self.disk.as_mut()?;
         let mut uuids = [disk.superblock.device_uuid, disk.superblock.snapshot_uuid];
@@ -136,7 +137,7 @@ impl Volume {
         Some(uuids)
     }
 
-    /// Both disks are taken as equal though nobody compared them. The superblock is written with the generation that follows.
+    /// Records that the disks were declared identical without a comparison. The flag is written with the next generation.
     pub(super) fn take_uncompared(&mut self, env: &mut Env<'_, '_>) {
         self.tell(env, Event::TakenAsEqual);
         if let Some(disk) = &mut self.disk {
@@ -144,7 +145,7 @@ impl Volume {
         }
     }
 
-    /// Blocks differ without a reason: no generation says which side is right.
+    /// Records that blocks differ although no generation shows which side is right.
     pub(super) fn has_found_differing(&mut self, env: &mut Env<'_, '_>) {
         if let Some(disk) =
             self.disk.as_mut().filter(|disk| !disk.superblock.flags.has(Flags::FOUND_DIFFERING))
@@ -154,7 +155,7 @@ impl Volume {
         }
     }
 
-    /// All of both disks was compared, or is copied.
+    /// Records that both disks were fully compared, or are being fully copied.
     pub fn has_compared(&mut self, env: &mut Env<'_, '_>) {
         if let Some(disk) = self.disk.as_mut().filter(|disk| disk.superblock.flags.has(Flags::UNCOMPARED)) {
             disk.superblock.flags = disk.superblock.flags.with(Flags::UNCOMPARED, false);
@@ -162,12 +163,12 @@ impl Volume {
         }
     }
 
-    /// Whether nobody has compared disks that were taken as equal.
+    /// Whether the disks were declared identical and have not been compared since.
     pub fn is_uncompared(&self) -> bool {
         self.disk.as_ref().is_some_and(|disk| disk.superblock.flags.has(Flags::UNCOMPARED))
     }
 
-    /// There are no snapshots any more that metadata call `uuid`.
+    /// Clears the snapshot ID `uuid` from the metadata, because no such snapshot remains.
     pub fn forget_snapshots(&mut self, env: &mut Env<'_, '_>, uuid: u64) {
         if let Some(disk) = self.disk.as_mut().filter(|disk| disk.superblock.snapshot_uuid == uuid) {
             disk.superblock.snapshot_uuid = 0;
@@ -175,7 +176,7 @@ impl Volume {
         }
     }
 
-    /// Data go on without the peer: a new generation, and the bitmap counts from the old one.
+    /// Starts a new generation because the data changes without the peer. The bitmap becomes relative to the old one.
     pub(super) fn new_generation(&mut self, env: &mut Env<'_, '_>) {
         let new = Uuid(env.cx.entropy.next_u64() | 1 << 63);
         self.is_generation_due = false;
@@ -183,20 +184,20 @@ impl Volume {
             if uuids.bitmap.is_none() {
                 uuids.bitmap = uuids.current;
             } else {
-                // The bitmap goes on to count from where it did.
+                // The bitmap stays relative to the same generation.
                 retire(uuids, uuids.current);
             }
             uuids.current = new;
         });
     }
 
-    /// A new generation, and the bitmap counts from the one that ends, whatever it counted from.
+    /// Starts a new generation, and makes the bitmap relative to the one that ends, regardless of its previous base.
     pub(super) fn count_from_now(&mut self, env: &mut Env<'_, '_>) {
         self.save(env, end_bitmap);
         self.new_generation(env);
     }
 
-    /// Begins a generation, if data went on without the peer and may. False while that has to wait.
+    /// Starts a new generation if one is due and allowed. Returns false while the caller must wait for it.
     pub(super) fn has_own_generation(&mut self, env: &mut Env<'_, '_>) -> bool {
         if self.gives_up || !self.is_generation_due || self.disk.is_none() {
             return !self.is_saving();
@@ -207,7 +208,7 @@ impl Volume {
         false
     }
 
-    /// A resync from this node begins: the generation that the target has while it runs.
+    /// Prepares a resync from this node, and returns the generation that the target has while it runs.
     pub(super) fn begin_as_source(&mut self, env: &mut Env<'_, '_>) -> Uuid {
         let random = env.cx.entropy.next_u64();
         let mut new = Uuid::NONE;
@@ -223,7 +224,7 @@ impl Volume {
         new
     }
 
-    /// The bitmap has all that `theirs` may lack.
+    /// Makes the bitmap relative to `theirs`. It must mark everything that this generation may lack.
     pub(super) fn count_from(&mut self, env: &mut Env<'_, '_>, theirs: Uuid) {
         self.save(env, |uuids| {
             if !uuids.bitmap.is_none() {
@@ -233,17 +234,17 @@ impl Volume {
         });
     }
 
-    /// A resync to this node begins.
+    /// Records the start of a resync to this node.
     pub(super) fn begin_as_target(&mut self, env: &mut Env<'_, '_>, uuid: Uuid) {
         self.save(env, |uuids| (uuids.current, uuids.bitmap) = (uuid, Uuid::NONE));
     }
 
-    /// Both sides have the same data.
+    /// Records the end of a resync on the source.
     pub(super) fn end_as_source(&mut self, env: &mut Env<'_, '_>) {
         self.save(env, end_bitmap);
     }
 
-    /// The same, for the side that had the older ones: it takes over the peer's generations.
+    /// Records the end of a resync on the target, which adopts the peer's generations.
     pub(super) fn end_as_target(&mut self, env: &mut Env<'_, '_>) {
         let Some(peer) = self.met.uuids else { return };
         self.save(env, |uuids| {
@@ -258,7 +259,7 @@ impl Volume {
     }
 }
 
-/// The bitmap counts nothing any more.
+/// Retires the bitmap's generation, because the bitmap no longer tracks any changes.
 fn end_bitmap(uuids: &mut Uuids) {
     if !uuids.bitmap.is_none() {
         retire(uuids, uuids.bitmap);

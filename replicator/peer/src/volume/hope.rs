@@ -1,5 +1,5 @@
-//! A primary whose data are with its peer alone, and whose peer is gone. A daemon that restarts is back in a moment: until then this node's
-//! users wait, and only then they get errors.
+//! The grace timer of a primary that has lost the peer that holds its only data. A restarting daemon returns quickly, so
+//! application I/O waits for the timer before it fails.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use replicator_wire::{ConnectionState as Conn, DiskState, Role, State};
 
 use super::Volume;
 
-/// How long a peer that has the data is waited for.
+/// How long to wait for a peer that has the data.
 const HOPE: Duration = Duration::from_secs(10);
 
 fn has_data(state: &State) -> bool {
@@ -17,7 +17,7 @@ fn has_data(state: &State) -> bool {
 }
 
 impl Volume {
-    /// The state changed: the data may be out of reach, or back.
+    /// Starts or cancels the grace timer after a state change.
     pub(super) fn look_for_data(&mut self, now: Mono, old: &State, new: &State) {
         if new.role == Role::Primary && has_data(old) && !has_data(new) {
             self.hopes = Some(now + HOPE);
@@ -26,12 +26,12 @@ impl Volume {
         }
     }
 
-    /// Users wait no more, whatever they get now.
+    /// Cancels the grace timer, so that waiting requests proceed or fail.
     pub(super) fn give_up_hope(&mut self) {
         self.is_thawing |= self.hopes.take().is_some();
     }
 
-    /// Time has passed.
+    /// Expires the grace timer.
     pub(super) fn look_at_hope(&mut self, now: Mono) {
         if self.hopes.is_some_and(|until| until <= now) {
             self.give_up_hope();

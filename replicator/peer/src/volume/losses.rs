@@ -1,11 +1,12 @@
-//! A disk that goes while both nodes are connected: what was written to it, and no flush covered, may be lost.
+//! Loss of a disk while the nodes are connected. Writes to it that no flush covered may be lost.
 //!
 //! ```text
 //!   disk goes ─▶ STATE ─▶ a question behind it ─────────────────────▶ BARRIER_ACK of what was open then
 //!                 └─▶ peer: marks what is not durable there ─▶ answer ─┘
 //! ```
 //!
-//! The answer to a barrier travels on the other socket. Before the state, it would say that the blocks are on both disks for good.
+//! Barrier acknowledgements travel on the other socket. If one overtook the STATE packet, it would claim that the blocks are
+//! durable on both disks.
 
 use replicator_wire::packet::BlockRequest;
 use replicator_wire::{BlockId, DataPacket, Extent};
@@ -13,22 +14,22 @@ use replicator_wire::{BlockId, DataPacket, Extent};
 use super::{Env, Volume, Work};
 use crate::line::Line;
 
-/// A read that is asked for its answer alone: by then the peer has taken the state before it.
+/// The ID of a probe read. Its reply shows that the peer has processed the preceding state.
 pub(crate) const HAS_HEARD: BlockId = BlockId::from_u64(1);
 
-/// Whether the peer knows that this node's disk went.
+/// Tracks whether the peer knows that this node has lost its disk.
 #[derive(Debug, Default)]
 pub(super) struct Loss {
-    /// It went, and no question follows its state yet.
+    /// The disk was lost, and no probe has followed the state packet yet.
     pub(super) is_told: bool,
-    /// Questions that are not answered.
+    /// The number of unanswered probes.
     asked: u32,
-    /// An epoch waits for that.
+    /// An epoch is waiting for the replies.
     holds: bool,
 }
 
 impl Volume {
-    /// Has an epoch of the peer's wait until the peer knows that the disk went. Whether it has to.
+    /// Holds back an epoch's acknowledgement until the peer knows that the disk was lost. Returns whether it must wait.
     pub(super) fn hold_epoch(&mut self, env: &mut Env<'_, '_>) -> bool {
         if std::mem::take(&mut self.loss.is_told)
             && let Some(extent) = Extent::new(0, 4096)
@@ -40,7 +41,7 @@ impl Volume {
         self.loss.holds
     }
 
-    /// The peer has answered.
+    /// Handles the reply to a probe.
     pub fn has_heard(&mut self, env: &mut Env<'_, '_>) {
         if self.loss.asked == 0 {
             return self.break_off(env, "an answer to no question".to_owned());
@@ -54,7 +55,7 @@ impl Volume {
         }
     }
 
-    /// The peer's disk went: what is not durable there may differ.
+    /// Marks the writes that are not durable on the peer as out of sync, after the peer has lost its disk.
     pub(super) fn doubt_peers_disk(&mut self, line: &Line) {
         self.doubt_trail(line);
         let Some(disk) = &mut self.disk else { return };
@@ -63,7 +64,7 @@ impl Volume {
             _ => None,
         });
         for blocks in writes {
-            // Its page is there: the log has the extent.
+            // Cannot fail: the page is in memory, because the activity log has the extent.
             let _ = disk.metadata.set(blocks);
         }
     }

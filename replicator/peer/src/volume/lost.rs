@@ -1,4 +1,4 @@
-//! The end of a connection, and what it means for data that are on their way.
+//! Loss of the connection, and its effect on writes in flight.
 
 use replicator_wire::state::StateAnswer;
 use replicator_wire::{ConnectionState as Conn, DiskState, Role, Seq, State};
@@ -13,9 +13,9 @@ use crate::sequence::Seen;
 use crate::state::{check, settle};
 
 impl Volume {
-    /// The connection `line` is gone, and the state is to be `connection`.
+    /// Handles the loss of the connection `line`. The new connection state is `connection`.
     pub fn lost(&mut self, env: &mut Env<'_, '_>, line: &Line, connection: Conn, parting: Parting) {
-        // The peer has this node's generation, and not all of its data.
+        // In Ahead mode, the peer has this node's generation but not all of its data.
         let was_ahead = self.state.connection == Conn::Ahead;
         self.may_have_ended = matches!(self.state.connection, Conn::SyncSource | Conn::PausedSyncS)
             && line.agreed.policies.rules != Rulebook::Drbd;
@@ -31,7 +31,7 @@ impl Volume {
         (self.is_end_due, self.is_end_known, self.state_repeats) = (false, false, 0);
         self.is_end_to_say = false;
         if let Some(asked) = self.asked.take() {
-            // What does not take a peer may be asked for again.
+            // A change that does not need the peer can be retried.
             let answer = if asked.needs_peer() {
                 StateAnswer::NEED_CONNECTION
             } else {
@@ -45,11 +45,11 @@ impl Volume {
             parted.disk = DiskState::UpToDate;
         }
         if std::mem::take(&mut self.is_end_unheard) && self.state.peer == Role::Primary {
-            // The source goes on and asks nobody: to it, this disk is still the target's.
+            // The source still considers this disk a resync target, and continues without consulting it.
             parted.disk = parted.disk.min(DiskState::Outdated);
         }
         self.change(env, State { connection, ..parted });
-        // By DRBD's rules blocks that a verify found are copied only from a newer generation.
+        // Under DRBD's rules, blocks that a verify found are copied only from a newer generation.
         let unsaid = line.agreed.policies.rules == Rulebook::Drbd && self.out_of_sync() != Some(0);
         if (doubted || unsaid) && self.state.role == Role::Primary {
             self.expect_generation();
@@ -59,7 +59,7 @@ impl Volume {
         self.advance(env);
     }
 
-    /// Nobody is there, and `connection` says whether this node goes on to try.
+    /// Updates the state while no peer is connected. `connection` says whether this node keeps trying.
     pub fn ends_trying(&mut self, env: &mut Env<'_, '_>, connection: Conn) {
         if self.state.connection < Conn::WFReportParams {
             self.change(env, State { connection, ..self.state });
@@ -67,7 +67,7 @@ impl Volume {
         self.advance(env);
     }
 
-    /// The state once both went their ways like that.
+    /// The state after a disconnect on these terms.
     fn parted(&self, parting: Parting) -> State {
         let least =
             |outdated: bool, disk: DiskState| if outdated { disk.min(DiskState::Outdated) } else { disk };
@@ -79,18 +79,19 @@ impl Volume {
         }
     }
 
-    /// Whether the peer may go like that.
+    /// Whether a disconnect on these terms is allowed.
     pub(crate) fn may_part(&self, parting: Parting) -> Result<(), StateAnswer> {
         check(&settle(self.parted(parting), &self.config.rules), &self.config.rules)
     }
 
-    /// What is written now is not the peer's: unless the bitmap counts from some generation already, a new one has to begin.
+    /// Schedules a new generation because the peer will miss the following writes, unless the bitmap already has a base
+    /// generation.
     pub(super) fn expect_generation(&mut self) {
         if self.gives_up {
             return;
         }
         if self.state.connection >= Conn::Connected && self.state.peer_disk >= DiskState::Inconsistent {
-            // The peer hears of each block that it does not get.
+            // The peer is told of each block that it does not receive.
             return;
         }
         let counts = self.disk.as_ref().is_none_or(|d| d.superblock.bitmap & !1 != 0);
@@ -99,17 +100,17 @@ impl Volume {
         }
     }
 
-    /// The peer can do no harm any more: requests that waited for this go on without it.
+    /// The peer is fenced, so requests that waited for that continue without it.
     pub fn peer_is_harmless(&mut self, env: &mut Env<'_, '_>) {
         self.peer_is_fenced(env, DiskState::Outdated);
     }
 
-    /// The same, for a peer whose disk is known to be in the state `peer_disk`.
+    /// The peer is fenced, and its disk is known to be in the state `peer_disk`.
     pub fn peer_is_fenced(&mut self, env: &mut Env<'_, '_>, peer_disk: DiskState) {
         if self.state.connection >= Conn::Connected {
             return;
         }
-        // Then no newer data are anywhere.
+        // No newer data can exist now.
         let disk =
             if self.state.disk == DiskState::Consistent { DiskState::UpToDate } else { self.state.disk };
         let state = State { disk, peer_disk, suspended_fencing: false, ..self.state };
@@ -119,8 +120,9 @@ impl Volume {
         self.advance(env);
     }
 
-    /// Others may go on without this node, or have. It is no primary any more, all requests of its users are refused, also those that its
-    /// disk has, and what its data are worth is known once the peer is there: unless that one cannot have newer ones.
+    /// Demotes this node because others may continue, or have continued, without it. All application requests fail, including
+    /// those already submitted to the disk. The data is only Consistent until the peer reconnects, unless the peer cannot have
+    /// newer data.
     pub fn give_up(&mut self, env: &mut Env<'_, '_>) {
         if self.state.connection >= Conn::WFReportParams {
             return;
@@ -144,14 +146,14 @@ impl Volume {
         self.advance(env);
     }
 
-    /// What was under way is over: the peer may come, and somebody promote this node.
+    /// Finishes the demotion once no request is in flight. The node may then connect and be promoted again.
     pub(super) fn end_giving_up(&mut self, env: &mut Env<'_, '_>) {
         if self.gives_up && self.pending().users == 0 {
             (self.gives_up, env.refuses) = (false, false);
         }
     }
 
-    /// The peer is gone: what it did not answer may not be there. Whether there is such a write.
+    /// Marks the writes that the lost peer did not acknowledge as out of sync. Returns whether there were any.
     pub(super) fn lose_answers(&mut self, line: &Line) -> bool {
         let mut doubted = self.doubt_trail(line);
         let has_users = self.state.peer == Role::Primary;
@@ -170,7 +172,7 @@ impl Volume {
         doubted
     }
 
-    /// Goes on with what waited for the peer.
+    /// Resumes the requests that were waiting for the peer.
     pub(super) fn go_on_alone(&mut self, env: &mut Env<'_, '_>) {
         self.yielding.clear();
         self.flushing.clear();
@@ -188,7 +190,8 @@ impl Volume {
         };
         let keys: Vec<usize> =
             self.works.iter().filter(|(_, work)| waits(work)).map(|(key, _)| key).collect();
-        // They find their place anew. One that is named twice would be done while it is named still, and its key be another one's.
+        // Dequeue them first, because they queue themselves again. A request queued twice could finish while still listed, and
+        // its key could be reused.
         let stays = |key: &usize| keys.binary_search(key).is_err();
         self.unsaved.retain(stays);
         self.stalled.retain(stays);

@@ -1,4 +1,4 @@
-//! Two nodes that meet: what they say of a volume, and what they make of it.
+//! The per-volume handshake: what two nodes report about a volume, and what they conclude.
 
 use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, Role, State, Uuid, UuidFlags, Uuids};
 
@@ -9,24 +9,24 @@ use crate::decide::{Decision, Direction, Party, Verdict, decide};
 use crate::generation::{Rulebook, Side, compare};
 use crate::state::Fencing;
 
-/// Blocks of a word of DRBD's bitmap.
+/// Blocks per word of DRBD's bitmap.
 const WORD_BLOCKS: u64 = 64;
 
-/// What the peer said, and the size that follows from it.
+/// What the peer has reported, and the resulting size.
 #[derive(Debug, Default)]
 pub(crate) struct Met {
-    /// The peer's generations, as of now.
+    /// The peer's current generations.
     pub(super) uuids: Option<Uuids>,
     pub(super) sizes: sizes::Known,
-    /// This node said who it is.
+    /// This node has sent its sizes, generations and state.
     has_greeted: bool,
-    /// Blocks that differ, as this node said last.
+    /// The number of out-of-sync blocks that this node last reported.
     pub(super) bits_set: Option<u64>,
-    /// It is known what a tentative connection would come to.
+    /// The result of a dry-run connection is known.
     pub(super) has_tried: bool,
-    /// This node said that both disks are the same, and the peer may have said before that its own is not whole.
+    /// This node has declared both disks identical. An earlier Inconsistent state from the peer may still arrive.
     pub(super) says_equal: bool,
-    /// One of both was primary when it crashed.
+    /// One of the nodes crashed as primary.
     pub(super) after_crash: bool,
 }
 
@@ -43,13 +43,13 @@ impl Met {
 }
 
 impl Volume {
-    /// Whether it is known what a tentative connection would come to.
+    /// Whether the result of a dry-run connection is known.
     pub fn has_tried(&self) -> bool {
         self.met.has_tried
     }
 
-    /// Whether everything is known that the peer is to be told: all bits are counted. Who lost the only disk with the newest data waits
-    /// for that disk: users would go on with the peer's old ones.
+    /// Whether the volume is ready for a handshake, which needs all bits counted. A node that lost the only disk with the newest
+    /// data waits for that disk, because applications would otherwise continue with the peer's stale data.
     pub fn can_meet(&mut self) -> bool {
         !self.gives_up
             && !self.lost_newest
@@ -58,12 +58,12 @@ impl Volume {
             && (self.disk.is_none() || self.out_of_sync().is_some())
     }
 
-    /// Says who this node is.
+    /// Sends this node's sizes, generations and state.
     pub fn greet(&mut self, env: &mut Env<'_, '_>) {
         (self.met.has_greeted, self.may_have_ended) = (true, false);
         self.change(env, State { connection: Conn::WFReportParams, disk: self.own_disk(), ..self.state });
         if self.is_generation_due && self.disk.is_some() {
-            // There are writes that the peer may not have, and nobody may think that both are the same.
+            // The peer may lack some writes, so the generations must not look equal.
             self.new_generation(env);
         }
         self.say_sizes(env);
@@ -79,12 +79,12 @@ impl Volume {
     }
 
     pub(super) fn say_state(&self, env: &mut Env<'_, '_>) {
-        // The peer reads what it has of this connection, and it is not connected before it heard this.
+        // Report the state as the peer sees it: the peer is not connected until it has received this packet.
         let connection = match self.state.connection {
             Conn::WFReportParams => Conn::WFConnection,
             other => other,
         };
-        // A disk whose bits are still being counted is none to the peer.
+        // A disk whose bits are still being counted is reported as absent.
         let disk = match self.state.disk {
             DiskState::Attaching => DiskState::Diskless,
             other => other,
@@ -102,7 +102,7 @@ impl Volume {
         }
     }
 
-    /// The peer's admin says that both disks have the same data.
+    /// Handles the peer administrator's declaration that both disks are identical.
     fn take_as_equal(&mut self, env: &mut Env<'_, '_>, uuids: &Uuids) {
         self.take_uncompared(env);
         self.sector_size.follow_peer();
@@ -124,7 +124,7 @@ impl Volume {
             return self.advance(env);
         }
         self.is_end_known = peer.peer_disk == DiskState::UpToDate;
-        // Without a disk it does not go on.
+        // A diskless source cannot continue alone.
         self.is_end_unheard &= !self.is_end_known && peer.disk >= DiskState::Inconsistent;
         let inconsistent = self.met.uuids.is_some_and(|u| u.flags.has(UuidFlags::INCONSISTENT));
         let mut peer_disk = match peer.disk {
@@ -132,7 +132,7 @@ impl Volume {
             DiskState::Negotiating => DiskState::Consistent,
             disk => disk,
         };
-        // All data have reached it, and it has yet to end the resync: it may have been paused in between.
+        // The peer has received all data but has yet to end the resync, which may have been paused in between.
         let ends_later = (old.connection, old.disk, old.peer_disk)
             == (Conn::Connected, DiskState::UpToDate, DiskState::UpToDate)
             && matches!(peer.connection, Conn::SyncTarget | Conn::PausedSyncT);
@@ -159,7 +159,7 @@ impl Volume {
         }
         if peer.connection == Conn::Ahead && old.connection >= Conn::Connected {
             if old.connection != Conn::Behind {
-                // The next resync is another one to those who want to know before.
+                // The next resync is a new one, so its handler must run again.
                 self.bitmaps.restart();
             }
             new.connection = Conn::Behind;
@@ -183,18 +183,18 @@ impl Volume {
         }
         let both = new.role == Role::Primary && new.peer == Role::Primary;
         if both && !self.config.rules.two_primaries && old.peer != Role::Primary {
-            // Both were promoted while nobody could ask the other one.
+            // Both nodes were promoted while they were disconnected.
             return env.out.push_back(Output::HangUp(HangUp::TwoPrimaries));
         }
         if old.connection == Conn::WFReportParams {
-            // Requests that waited for the peer have it again.
+            // Requests that were waiting for the peer can continue.
             new.suspended_fencing = false;
         }
         self.change(env, new);
         self.look_at_yielding(env);
         self.thaw(env);
         if old.connection == Conn::WFReportParams {
-            // The others stood still when the last connection went, and go on by now.
+            // Flushes that stalled when the last connection was lost can continue now.
             self.look_at_flushes(env);
         }
         self.advance(env);
@@ -210,7 +210,7 @@ impl Volume {
         }
         let connected = old.connection == Conn::Connected;
         let asks = (Conn::StartingSyncS..=Conn::WFBitMapT).contains(&peer.connection);
-        // A peer that was as poor as this node was told to be the better one.
+        // The peer was as inconsistent as this node, and has been forced to UpToDate.
         let forced = old.disk == DiskState::Inconsistent
             && old.peer_disk != DiskState::UpToDate
             && peer_disk == DiskState::UpToDate;
@@ -218,10 +218,10 @@ impl Volume {
             || connected && (asks || forced || [peer.disk, old.disk].contains(&DiskState::Negotiating))
     }
 
-    /// What both nodes know of their data, and what follows from it.
+    /// Compares what both nodes know about their data, and returns the decision.
     fn weigh(&mut self, env: &mut Env<'_, '_>, peer: &State, peer_disk: DiskState) -> Option<Decision> {
         let (agreed, uuids) = (env.line.as_ref()?.agreed, self.met.uuids?);
-        // Both sides judge by the same words, whatever was marked since.
+        // Both nodes must decide from the same reported values, even if more blocks were marked since.
         let said = self.met.bits_set;
         let mut own_uuids = self.own_uuids(agreed.discard_my_data)?;
         own_uuids.bits_set = said.unwrap_or(own_uuids.bits_set);
@@ -245,7 +245,7 @@ impl Volume {
             self.state.disk,
         );
         let other = party(side(uuids, peer.role == Role::Primary, !agreed.decides), peer_disk, peer.disk);
-        // The peer sets its own right in the same way, and says no more about it.
+        // The peer corrects its own generations in the same way, without reporting that.
         if let Some(corrected) = compare(&other.side, &own.side, agreed.policies.rules).own {
             let Uuids { bits_set, flags, .. } = uuids;
             self.met.uuids = Some(Uuids { bits_set, flags, ..corrected });
@@ -253,7 +253,7 @@ impl Volume {
         Some(decide(&own, &other, &agreed.policies))
     }
 
-    /// Decides what is done about the data. `None`: the connection ends.
+    /// Decides what to do about the data. `None` means that the connection is closed.
     fn meet(&mut self, env: &mut Env<'_, '_>, peer: &State, peer_disk: DiskState) -> Option<Conn> {
         let mut decision = self.weigh(env, peer, peer_disk)?;
         if let Some(direction) = self.met.sizes.who_grew(self.state.role, peer.role)
@@ -287,8 +287,8 @@ impl Volume {
         }
     }
 
-    /// All blocks are marked, so that they count from whatever the target has. Otherwise a start that it does not hear of would push that
-    /// out of the history, and both would know nothing of each other.
+    /// For a full resync, makes the bitmap relative to the target's generation. Otherwise, a resync start that the target misses
+    /// would push that generation out of the history, and the nodes would consider their data unrelated.
     fn count_from_peers(&mut self, env: &mut Env<'_, '_>, direction: Direction) {
         let known = |uuid: &Uuid| !uuid.is_none() && !uuid.is_same(Uuid::JUST_CREATED);
         let is_plinth = env.line.as_ref().is_some_and(|line| line.agreed.policies.rules != Rulebook::Drbd);
@@ -300,7 +300,7 @@ impl Volume {
         }
     }
 
-    /// DRBD's module drops the last word of a bitmap that is full to its last bit, each time that it gets its disk.
+    /// Marks the last bitmap word. On each attach, DRBD's module drops that word if the bitmap ends exactly at a word boundary.
     fn mark_what_drbd_forgets(&mut self) {
         let blocks = self.met.size_sectors().div_ceil(super::BLOCK_SECTORS);
         if blocks.is_multiple_of(WORD_BLOCKS) {
@@ -308,18 +308,18 @@ impl Volume {
         }
     }
 
-    /// The target says that it has everything.
+    /// Handles the target's report that the resync is complete.
     fn peer_ended_resync(&mut self, env: &mut Env<'_, '_>) {
         if self.out_of_sync() == Some(0) {
             self.end_resync(env);
             return self.advance(env);
         }
-        // It does not know of all blocks, or its last answers are still on their way.
+        // Either the target does not know of all blocks, or its last acknowledgements are still in flight.
         self.is_end_due = true;
         self.advance(env);
     }
 
-    /// What follows from a new state.
+    /// Applies the consequences of a state change.
     pub(super) fn changed(&mut self, env: &mut Env<'_, '_>, old: &State, new: &State) {
         let met = old.connection < Conn::Connected && new.connection >= Conn::Connected;
         let whole =
@@ -340,7 +340,7 @@ impl Volume {
         self.save(env, |_| ());
         if new.connection < Conn::Connected {
             let is_lost = old.connection >= Conn::Connected && new.peer_disk > DiskState::Outdated;
-            // Here requests go on meanwhile.
+            // With this policy, I/O continues while the handler runs.
             let outdates = self.config.rules.fencing == Fencing::ResourceOnly && new.role == Role::Primary;
             if new.suspended_fencing && !old.suspended_fencing || is_lost && outdates {
                 self.tell(env, Event::FencePeer);
@@ -363,13 +363,13 @@ impl Volume {
             && !counts
             && new.disk == DiskState::UpToDate
         {
-            // From here on only this disk has everything.
+            // From now on, only this disk has all writes.
             self.new_generation(env);
             self.say_uuids(env);
         }
         if old.connection >= Conn::Connected && old.peer_disk < DiskState::Inconsistent && copy(new.peer_disk)
         {
-            // The peer compares its disk with what this one has now.
+            // The peer compares its new disk with this node's current generations.
             self.say_uuids(env);
             return self.say_state(env);
         }
@@ -388,7 +388,7 @@ impl Volume {
             && old.connection >= Conn::SyncSource
             && new.connection == Conn::Connected;
         let paused = (old.paused_by_user, old.paused_after) != (new.paused_by_user, new.paused_after);
-        // A full resync begins on both sides at once, by agreement.
+        // A full resync is not announced here, because both nodes start it together by agreement.
         let starts = new.connection != old.connection
             && matches!(new.connection, Conn::WFBitMapS | Conn::WFBitMapT | Conn::Ahead);
         if met || disk_lost || synced || paused || starts || old.role != new.role {

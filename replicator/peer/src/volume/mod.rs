@@ -1,16 +1,17 @@
-//! One volume of a resource: this node's disk, what the peer says of its own, and everything that is under way between them.
+//! One volume of a resource: the local disk, what the peer reports about its disk, and all requests in flight between them.
 //!
 //! ```text
 //!  user's write ─▶ generation ─▶ activity log ─▶ range ─▶ disk and peer ─▶ answered ─▶ trail ─▶ log
 //!  peer's write ───────────────────────────────▶ range ─▶ epoch ─▶ disk ─▶ acknowledged
 //! ```
 //!
-//! Invariants, each of which a simulation holds and a mutation breaks:
-//! 1. A block that may differ from the peer's has its bit set, or lies in an extent of the activity log. A write keeps its extent until
-//!    it is on both media ([`trail`]); a bit is cleared once both are ([`resync`]).
-//! 2. A write is answered when both sides have it, or when the peer is lost *and* a new generation says that the data went on without
-//!    it. While the peer may still go on by itself, nothing is answered ([`lost`]).
-//! 3. Writes to the same blocks reach both disks in one order, whichever node they come from ([`writes`], [`remote`]).
+//! Invariants, each checked by a simulation and broken by a mutation:
+//!
+//! 1. A block that may differ from the peer's has its bit set, or is in an extent of the activity log. A write keeps its extent
+//!    until it is durable on both nodes ([`trail`]). A bit is cleared only when the block is durable on both ([`resync`]).
+//! 2. A write completes when both nodes have it, or when the peer is lost *and* a new generation records that the data changed
+//!    without it. Nothing completes while the peer may still continue on its own ([`lost`]).
+//! 3. Writes to the same blocks reach both disks in the same order, whichever node they come from ([`writes`], [`remote`]).
 
 mod admin;
 mod bitmaps;
@@ -67,24 +68,24 @@ use meet::Met;
 pub(crate) use remote::Change;
 pub(crate) use serve::Wants;
 
-/// Sectors of a block, which has one bit in the bitmap.
+/// Sectors per block. Each block has one bit in the bitmap.
 const BLOCK_SECTORS: u64 = 8;
 const SECTOR_BYTES: u64 = 512;
 const BLOCK_BYTES: u64 = BLOCK_SECTORS * SECTOR_BYTES;
 
-/// What a call works with, beside the volume.
+/// The context of a call on a volume.
 pub(crate) struct Env<'a, 'b> {
     pub cx: &'a mut Cx<'b>,
-    /// The connection, once there is one.
+    /// The connection, if it is established.
     pub line: &'a mut Option<Line>,
     pub out: &'a mut VecDeque<Output>,
-    /// Its number.
+    /// The volume's number.
     pub volume: u16,
-    /// Users are refused, whatever became of their requests: see [`Volume::give_up`].
+    /// Application requests fail regardless of their result. See [`Volume::give_up`].
     pub refuses: bool,
 }
 
-/// Everything that may be under way.
+/// An operation in flight.
 #[derive(Debug)]
 enum Work {
     Write(writes::Write),
@@ -93,26 +94,26 @@ enum Work {
     Flush(flushes::Flush),
     PeerWrite(remote::PeerWrite),
     PeerRead(remote::PeerRead),
-    /// Blocks that come from the peer.
+    /// Resync blocks that come from the peer.
     Fetch(resync::Fetch),
-    /// Blocks that the peer asked for.
+    /// Blocks that the peer requested.
     Serve(serve::Serve),
     /// Blocks that are compared with the peer's.
     Check(verify::Check),
     ResyncFlush(resync::ResyncFlush),
-    /// A flush of the volume's own.
+    /// An internal flush that frees activity log extents.
     Settle(trail::Settle),
-    /// A flush for an epoch of the peer's.
+    /// A flush for one of the peer's epochs.
     EpochFlush,
     /// A flush before a resync from this node.
     SourceFlush,
-    /// A flush of what stands in place of the peer's writes.
+    /// A flush of the local writes that supersede peer writes.
     ReplacedFlush,
-    /// A flush before the disk goes.
+    /// The last flush before a detach.
     LastFlush,
 }
 
-/// See the module.
+/// The state machine of one volume.
 pub(crate) struct Volume {
     pub(crate) config: VolumeConfig,
     state: State,
@@ -121,83 +122,83 @@ pub(crate) struct Volume {
     sector_size: sector_size::SectorSize,
     works: Slab<Work>,
     ranges: Ranges,
-    /// What the peer numbered, and the next number of this node.
+    /// The peer's sequence numbers seen so far. `next_seq` is this node's counter.
     seen: Seen,
     next_seq: Seq,
     trail: trail::Trail,
-    /// Requests that came while nothing goes on.
+    /// Requests that arrived while I/O was suspended.
     frozen: VecDeque<Request>,
-    /// What was under way when everything stopped.
+    /// Requests that were in flight when I/O was suspended.
     stalled: Vec<usize>,
-    /// What waits for a superblock.
+    /// Requests that are waiting for a superblock write.
     unsaved: VecDeque<usize>,
-    /// Answers to admins that are true once it does.
+    /// Replies to administrators, held until the superblock is on stable storage.
     unsaved_answers: Vec<Result<(), StateAnswer>>,
     /// Writes that wait for the activity log.
     log_waiters: usize,
     displaced: displaced::Displaced,
-    /// Writes that made way for the peer's.
+    /// Writes that yielded to the peer's writes.
     yielding: Vec<usize>,
     /// Flushes that wait for the peer.
     flushing: Vec<usize>,
-    /// Writes of the peer's that wait for answers it gave before, and for the end of an epoch.
+    /// Peer writes that are waiting for the peer's earlier acknowledgements. Those in `later` wait for the end of an epoch.
     early: VecDeque<usize>,
     later: Vec<usize>,
     marking: remote::Marking,
     replaced: replaced::Replaced,
-    /// Tells writes and reads apart that have the same key after each other.
+    /// Distinguishes successive requests that reuse the same key.
     serial: u32,
-    /// The target of a resync says that it has everything.
+    /// The resync target has reported that it has everything.
     is_end_due: bool,
-    /// A resync to this node is over, and the source has not said that it knows.
+    /// A resync to this node has finished, but the source has not confirmed that.
     is_end_unheard: bool,
-    /// The target is to hear that the source knows.
+    /// This node, as the source, has yet to confirm the end of the resync.
     is_end_to_say: bool,
-    /// The source has said so before this node was through.
+    /// The source confirmed the end before this node had finished.
     is_end_known: bool,
-    /// The connection went in a resync from this node: its end may have been on the way, and the target has this generation.
+    /// The connection was lost during a resync from this node. The target may have finished it, and then has this generation.
     may_have_ended: bool,
-    /// How often the state is said again: the source may have missed that a resync to this node is over.
+    /// How many more times to repeat the state, because the source may have missed the end of a resync to this node.
     state_repeats: u8,
-    /// The disk is being given back.
+    /// The progress of a detach.
     going: disk::Going,
-    /// Requests that it has, those for metadata too.
+    /// Disk requests in flight, including those for metadata.
     disk_ios: usize,
-    /// Data went on without the peer, and no generation says so yet.
+    /// The data has changed without the peer, and no generation records that yet.
     is_generation_due: bool,
     bitmaps: bitmaps::Exchange,
     resync: Option<resync::Resync>,
     serving: serve::Serving,
     verify: Option<verify::Verify>,
-    /// Blocks that the peer gave its digest of, and that this node has not read yet.
+    /// Blocks for which the peer has sent a digest, and which this node has not read yet.
     answered: Vec<usize>,
-    /// Requests for blocks that the peer has not answered, by their first sectors.
+    /// Block requests that the peer has not answered, by first sector.
     asked_for: BTreeMap<u64, usize>,
     comes_back: returning::Return,
-    /// Until then the only data, which are out of reach, may be back.
+    /// The end of the grace period for the only copy of the data to become reachable again.
     hopes: Option<Mono>,
     spare: returning::Spare,
     ahead: congestion::Ahead,
     /// Writes that wait for the link.
     unsent: VecDeque<usize>,
-    /// When a user of either node was here.
+    /// The time of the last application request on either node.
     last_user: Option<Mono>,
-    /// Requests that waited may go on.
+    /// Waiting requests may be able to resume.
     is_thawing: bool,
-    /// Somebody wants errors rather than to wait for data that nobody has.
+    /// An administrator chose errors instead of waiting for inaccessible data.
     errs_without_data: bool,
-    /// A disk went on either side since both met: answers may come for what ended with it.
+    /// One of the nodes has lost its disk during this connection, so replies to aborted requests may still arrive.
     has_lost_disk: bool,
     loss: losses::Loss,
-    /// Something was written while this node had no disk: the one that comes next is old, whatever it says.
+    /// Data was written while this node was diskless, so the next disk is outdated regardless of its metadata.
     has_missed: bool,
-    /// The disk that failed was the only one with what users know.
+    /// The failed disk held the only copy of the data that applications have seen.
     lost_newest: bool,
-    /// Data of the peer's writes.
+    /// The total payload of the peer's writes in flight.
     peer_write_bytes: u64,
-    /// A change of the state that the peer was asked for.
+    /// A state change that was requested from the peer.
     asked: Option<roles::Asked>,
-    /// Requests of before [`Volume::give_up`] are still under way.
+    /// Requests from before [`Volume::give_up`] are still in flight.
     pub(crate) gives_up: bool,
 }
 
@@ -260,13 +261,13 @@ impl Volume {
         }
     }
 
-    // What is known.
+    // Queries.
 
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// Blocks that may differ from the peer's; `None` until all were counted.
+    /// The number of out-of-sync blocks; `None` until the whole bitmap has been counted.
     pub fn out_of_sync(&mut self) -> Option<u64> {
         let (total, unknown) = self.disk.as_mut()?.metadata.bitmap().total();
         (unknown == 0).then_some(total)
@@ -276,7 +277,7 @@ impl Volume {
         self.disk.as_ref().map(|disk| generations::of(&disk.superblock))
     }
 
-    /// Bytes for data; none until a disk or the peer said how many there are.
+    /// The device's geometry. Its size is 0 until a disk or the peer provides one.
     pub fn geometry(&self) -> Geometry {
         let own = self.disk.as_ref().map(|d| d.attachment.geometry);
         let block = self.sector_size.bytes();
@@ -300,7 +301,7 @@ impl Volume {
         }
     }
 
-    /// Whether nothing is under way, and nothing waits.
+    /// Whether nothing is in flight or waiting.
     pub fn is_quiet(&self) -> bool {
         self.works.is_empty() && self.frozen.is_empty() && self.bitmaps.is_idle()
     }
@@ -347,7 +348,7 @@ impl Volume {
         self.advance(env);
     }
 
-    /// A superblock is on the medium, or could not be written.
+    /// Completes a superblock write.
     pub fn superblock_saved(&mut self, env: &mut Env<'_, '_>, number: u64, ok: bool) {
         self.disk_ios -= 1;
         if let Some(disk) = &mut self.disk {
@@ -363,12 +364,13 @@ impl Volume {
         self.advance(env);
     }
 
-    /// Whether the medium does not have the last superblock yet. Until it does, no data are written: they may only be right with it.
+    /// Whether the latest superblock is not yet on stable storage. No data is written until it is, because the data may be valid
+    /// only with that superblock.
     pub fn is_saving(&self) -> bool {
         self.going != disk::Going::Failed && self.disk.as_ref().is_some_and(|d| d.saved < d.saves)
     }
 
-    /// Goes on with what waited for a superblock. Whether there was anything.
+    /// Resumes requests that were waiting for a superblock write. Returns whether there were any.
     fn advance_unsaved(&mut self, env: &mut Env<'_, '_>) -> bool {
         if self.is_saving() || self.unsaved.is_empty() {
             return false;
@@ -380,9 +382,9 @@ impl Volume {
         true
     }
 
-    // Everything that follows from something else.
+    // Progress after each event.
 
-    /// Does what has become possible. To be called at the end of each event.
+    /// Makes all progress that has become possible. Call this at the end of each event.
     pub(crate) fn advance(&mut self, env: &mut Env<'_, '_>) {
         loop {
             let mut moved = self.advance_unsaved(env);
@@ -438,15 +440,15 @@ impl Volume {
         }
     }
 
-    /// Something left the device's ranges, or the oldest epoch ended: peers' writes and data of a resync may wait for that.
+    /// Resumes peer writes and resync data that may be waiting for a released range or for the end of the oldest epoch.
     pub fn epoch_ended(&mut self, env: &mut Env<'_, '_>) {
         self.start_peer_writes(env);
         self.advance(env);
     }
 
-    // Small helpers of all parts.
+    // Shared helpers.
 
-    /// Takes a range for a work, or has it wait.
+    /// Locks a range for an operation, or queues the operation and returns false.
     fn take_range(&mut self, key: usize, sectors: Range<u64>, usage: Use) -> bool {
         self.ranges.take(Token(key as u64), sectors, usage)
     }
@@ -482,7 +484,7 @@ impl Volume {
         self.next_seq
     }
 
-    /// Answers what an admin asked for, once the medium knows of it.
+    /// Replies to an administrative action once its effect is on stable storage.
     fn answer_admin(&mut self, env: &mut Env<'_, '_>, answer: Result<(), StateAnswer>) {
         self.unsaved_answers.push(answer);
         self.tell_answers(env);
@@ -505,14 +507,14 @@ impl Volume {
         env.out.push_back(Output::HangUp(HangUp::Broken(why)));
     }
 
-    /// Something came that nobody waits for: no wonder after a disk went on either side, and a fault otherwise.
+    /// Handles an unexpected reply. It is normal after either node has lost its disk, and a protocol error otherwise.
     fn is_late(&self, env: &mut Env<'_, '_>, why: String) {
         if !self.has_lost_disk {
             self.break_off(env, why);
         }
     }
 
-    /// Changes the state, with all that follows from it for the disk, the peer and people.
+    /// Changes the state and applies the consequences for the disk, the peer and event listeners.
     fn change(&mut self, env: &mut Env<'_, '_>, new: State) {
         let old = self.state;
         let suspends = self.config.rules.suspend_without_data && !self.errs_without_data;
@@ -531,7 +533,7 @@ impl Volume {
         self.changed(env, &old, &new);
     }
 
-    /// Whether requests wait: because somebody says so, or since it is being decided what both nodes have.
+    /// Whether requests must wait, because I/O is suspended or the nodes are still deciding which data is current.
     fn is_frozen(&self) -> bool {
         is_suspended(&self.state)
             || self.is_returning()
@@ -541,7 +543,8 @@ impl Volume {
             || self.state.disk == DiskState::Negotiating
     }
 
-    /// Whether the disk has data that may be read. Not while the source of a resync that is over may go on without this node.
+    /// Whether the disk's data may be read. It may not while the source of a finished resync could still continue without this
+    /// node.
     fn has_data(&self) -> bool {
         self.disk.is_some() && self.state.disk == DiskState::UpToDate && !self.is_end_unheard
     }
@@ -550,7 +553,7 @@ impl Volume {
         self.disk.is_some() && self.state.disk >= DiskState::Inconsistent
     }
 
-    /// Whether writes go to the peer as they are.
+    /// Whether writes are replicated to the peer.
     fn mirrors(&self) -> bool {
         let state = &self.state;
         state.connection >= Conn::Connected
@@ -578,12 +581,12 @@ fn sectors(extent: Extent) -> Range<u64> {
     extent.sector().get()..extent.end().get()
 }
 
-/// The blocks that sectors lie in.
+/// The blocks that contain these sectors.
 fn blocks(sectors: &Range<u64>) -> Range<u64> {
     sectors.start / BLOCK_SECTORS..sectors.end.div_ceil(BLOCK_SECTORS)
 }
 
-/// The blocks that lie in sectors whole; the last one of a device may be shorter.
+/// The blocks that these sectors cover completely. The last block of a device may be shorter.
 fn whole_blocks(sectors: &Range<u64>, device_sectors: u64) -> Range<u64> {
     let end = if sectors.end == device_sectors {
         sectors.end.div_ceil(BLOCK_SECTORS)

@@ -1,14 +1,15 @@
-//! How much a resync or a verify has under way: as much as the link and the disks take while nobody uses the device, and otherwise so
-//! little that users hardly wait for it.
+//! Flow control for a resync or verify. While the device is idle, it keeps as much in flight as the link and the disks can take.
+//! Otherwise, it keeps so little that applications hardly wait.
 //!
 //! ```text
 //!   nobody else:  ▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮   a full window all the time
 //!   users:        ▮▮····▮▮····▮▮····▮▮··   one window, answered to the end, and then nothing for longer than that took
 //! ```
 //!
-//! What stands in a queue, wherever that is, shows in the time that answers take. The first request of a window that goes out when nothing
-//! is under way tells how long the way and the disks take by themselves. The window grows while answers come soon enough after that, and
-//! shrinks while they do not: by so much with each answer that it is right once all of it was answered.
+//! Queueing anywhere on the path shows up as reply latency. The first request of a window, sent while nothing is in flight,
+//! measures the base latency of the link and the disks. The window grows while replies arrive close enough to the base latency,
+//! and shrinks while they do not. Each reply adjusts it in proportion, so that it is right once the whole window has been
+//! answered.
 
 use std::time::Duration;
 
@@ -16,55 +17,55 @@ use base::Mono;
 
 use super::{BLOCK_BYTES, Volume};
 
-/// Somebody who came that recently may come again.
+/// The device counts as in use for this long after an application request.
 const LULL: Duration = Duration::from_secs(1);
-/// What may stand in queues while nobody uses the device: the first one who does waits for it. Beside users it is so small a part of what
-/// everything takes without a queue.
+/// The allowed queueing delay while the device is idle, which the first application request then suffers. During application I/O,
+/// the limit is the base latency divided by `QUEUE_PART`.
 const QUEUE_MAX: Duration = Duration::from_millis(50);
 const QUEUE_PART: u32 = 4;
 const QUEUE_MIN: Duration = Duration::from_micros(25);
-/// A window that is larger than this has to be of use: what waits in a queue leaves the processor's cache. Then the queue is so many times as
-/// long as an answer and a flush take.
+/// A larger window must bring a benefit, because queued data falls out of the CPU cache. Above this size, the queueing delay is
+/// limited to `QUEUE_TIMES` the time of a reply plus a flush.
 const WINDOW_CACHED: u64 = 2 << 20;
 const QUEUE_TIMES: u32 = 8;
-/// How often nothing is under way for a moment although nobody else is there.
+/// How often the window drains to remeasure the base latency while the device is idle.
 const PROBE_IDLE: Duration = Duration::from_secs(10);
 
-/// How much longer than a window users are alone after it.
+/// The pause after a window during application I/O, as a multiple of the window's duration.
 const REST: u32 = 3;
 
 const WINDOW_MIN: u64 = 4 * BLOCK_BYTES;
 const WINDOW_FIRST: u64 = 64 * BLOCK_BYTES;
 const REQUEST_MAX: u64 = 1 << 20;
-/// The same beside users: a thread does not stop in the middle of one for them.
+/// The maximum request size during application I/O, because a thread does not interrupt a request for applications.
 const REQUEST_BESIDE_MAX: u64 = 128 << 10;
-/// Requests that make up a window.
+/// The number of requests per window.
 const PARTS: u64 = 4;
 
-/// See the module.
+/// The adaptive window of a resync or verify.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Window {
     bytes: u64,
-    /// How long an answer takes without a queue, and since when that is known.
+    /// The base latency. `probed` is when it was measured.
     alone: Option<Duration>,
     probed: Mono,
-    /// How long the disk's last flush took: what it covers is under way until then.
+    /// The duration of the disk's last flush. The data that a flush covers stays in flight until it completes.
     flush: Duration,
-    /// The next answer tells how long one takes without a queue.
+    /// The next reply measures the base latency.
     is_probing: bool,
-    /// Of a window that goes out beside users: when it began, and what of it was not asked for yet.
+    /// The current window during application I/O: its start time and the bytes not yet requested.
     turn: Option<(Mono, u64)>,
-    /// Until then users are alone.
+    /// The end of the pause in which only applications do I/O.
     rests: Option<Mono>,
-    /// When it is to be asked again, if nothing is answered before.
+    /// When to poll again if no reply arrives first.
     due: Option<Mono>,
 }
 
-/// Who is to be spared.
+/// The competing I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Others {
     Nobody,
-    /// Users of either node. The resync or verify goes on at so many bytes a second all the same.
+    /// Applications on either node. The resync or verify still maintains this rate.
     Users {
         bytes_per_second: u64,
     },
@@ -87,17 +88,17 @@ impl Default for Window {
 }
 
 impl Window {
-    /// When [`Window::next`] may say something else, without an answer.
+    /// When [`Window::next`] may return something new without a reply.
     pub fn due(&self) -> Option<Mono> {
         self.due
     }
 
-    /// That moment is there; whoever still wants to go on asks anew.
+    /// Clears the expired deadline. A caller that wants to continue polls again.
     pub fn is_up(&mut self) {
         self.due = None;
     }
 
-    /// How much the next request asks for at most; `None` while so many `open` bytes are enough.
+    /// The maximum size of the next request, or `None` if the `open` bytes in flight are enough.
     pub fn next(&mut self, now: Mono, others: Others, open: u64) -> Option<u64> {
         let most = if others == Others::Nobody { REQUEST_MAX } else { REQUEST_BESIDE_MAX };
         let part = 1 << (self.bytes / PARTS).clamp(WINDOW_MIN, most).ilog2();
@@ -138,12 +139,12 @@ impl Window {
         Some(WINDOW_MIN)
     }
 
-    /// A flush of what was written took so long.
+    /// Records the duration of a flush.
     pub fn flushed(&mut self, took: Duration) {
         self.flush = took;
     }
 
-    /// The answer to a request for so many bytes came after so long.
+    /// Adjusts the window after the reply to a request of `bytes`, whose latency was `took`.
     pub fn answered(&mut self, now: Mono, others: Others, bytes: u64, took: Duration, bytes_max: u64) {
         if std::mem::take(&mut self.is_probing) {
             (self.alone, self.probed) = (Some(took), now);
@@ -168,12 +169,12 @@ impl Window {
 }
 
 impl Volume {
-    /// A user of either node is here.
+    /// Records an application request on either node.
     pub(super) fn user_came(&mut self, now: Mono) {
         self.last_user = Some(now);
     }
 
-    /// Whom a resync or a verify has to spare.
+    /// The I/O to which a resync or verify must yield.
     pub(super) fn others(&self, now: Mono) -> Others {
         match self.config.resync_least_bytes_per_second {
             Some(bytes_per_second) if self.last_user.is_some_and(|last| now.since(last) < LULL) => {
@@ -192,13 +193,13 @@ mod tests {
 
     const MAX: u64 = 16 << 20;
 
-    /// A way that takes so many bytes in a second, and so long besides.
+    /// A path with a bandwidth and a fixed latency.
     struct Way {
         bytes_per_second: u64,
         delay: Duration,
     }
 
-    /// Asks for as much as the window takes, for `time`: bytes a second, and how long the queue was at the end.
+    /// Keeps the window full for `time`. Returns the rate and the final queueing delay.
     fn run(window: &mut Window, way: &Way, others: Others, from: Mono, time: Duration) -> (u64, Duration) {
         let (mut now, mut free, mut open, mut done) = (from, from, 0, 0);
         let mut under_way: VecDeque<(Mono, Mono, u64)> = VecDeque::new();
@@ -226,7 +227,7 @@ mod tests {
     fn a_way_is_filled_and_its_users_hardly_wait() {
         let users = Others::Users { bytes_per_second: 250 << 10 };
         let ways = [
-            // A memory's, a disk's, a slow link's, and one around the world.
+            // Memory, a disk, a slow link, and a link around the world.
             (2_000 << 20, Duration::from_micros(100)),
             (150 << 20, Duration::from_millis(4)),
             (10 << 20, Duration::from_millis(1)),
@@ -240,7 +241,7 @@ mod tests {
             let most = bytes_per_second.min(MAX * 1_000 / delay.as_millis().max(1) as u64);
             assert!(speed > most * 8 / 10, "{speed} of {most}");
             assert!(queue <= QUEUE_MAX * 2, "{queue:?}");
-            // Somebody comes.
+            // An application starts I/O.
             let (speed, queue) = run(&mut window, &way, users, start + time, time);
             let piece = Duration::from_nanos(WINDOW_MIN * 1_000_000_000 / bytes_per_second);
             assert!(queue <= (delay + piece).min(QUEUE_MAX) * 4, "{queue:?} beside {delay:?}");
@@ -266,7 +267,7 @@ mod tests {
         assert!(window.next(now, users, 0).is_some());
         window.answered(now, users, WINDOW_MIN, Duration::from_millis(1), MAX);
         for _ in 0..1000 {
-            // Whatever is asked for, users' own data stand before it.
+            // Every request queues behind application data.
             now = now + Duration::from_secs(1);
             window.answered(now, users, WINDOW_MIN, Duration::from_secs(1), MAX);
         }

@@ -1,10 +1,10 @@
-//! What is under way, in figures.
+//! Counts of requests in flight.
 
 use super::{Volume, Work};
 use crate::api::Pending;
 
 impl Volume {
-    /// Whether a user waits for the peer.
+    /// Whether an application request is waiting for the peer.
     pub fn waits_for_peer(&self) -> bool {
         self.works.iter().any(|(_, work)| match work {
             Work::Write(write) => write.waits_for_peer(),
@@ -13,7 +13,7 @@ impl Volume {
         })
     }
 
-    /// Requests that are not answered yet.
+    /// Counts the incomplete requests.
     pub fn pending(&self) -> Pending {
         let mut pending = Pending { users: self.frozen.len() as u64, ..Pending::default() };
         for (_, work) in &self.works {

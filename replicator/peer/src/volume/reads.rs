@@ -1,7 +1,8 @@
-//! Reads of this node's users.
+//! Local application reads.
 //!
-//! A read goes to this node's disk, or to the peer where that has no whole data. It waits for writes to the same blocks that are not
-//! answered yet: what one user read is there for all others, on the peer too, and after this node is gone.
+//! A read goes to the local disk, or to the peer if the local data is not up to date. It waits for incomplete writes to the same
+//! blocks. Data that one application has read is therefore visible to all others, including those on the peer, even after this
+//! node fails.
 
 use std::ops::Range;
 
@@ -19,10 +20,10 @@ use crate::ranges::{Token, Use};
 pub(super) struct Read {
     request: Option<Request>,
     sectors: Range<u64>,
-    /// Bytes that came from the peer, and whether more were asked for.
+    /// The bytes received from the peer so far. `is_asked` is set while a request for more is outstanding.
     done: u64,
     is_asked: bool,
-    /// It was the peer's to answer: the peer's writes did not wait for it.
+    /// The read was sent to the peer, so the peer's writes did not wait for it.
     was_there: bool,
     serial: u32,
 }
@@ -36,12 +37,12 @@ impl Read {
         self.sectors.clone()
     }
 
-    /// The peer was asked for data.
+    /// Whether a request to the peer is outstanding.
     pub(super) fn waits_for_peer(&self) -> bool {
         self.is_asked
     }
 
-    /// The peer is lost. Whether it was asked for data.
+    /// Records the loss of the peer. Returns whether a request to it was outstanding.
     pub(super) fn lose_peer(&mut self) -> bool {
         std::mem::take(&mut self.is_asked)
     }
@@ -49,7 +50,7 @@ impl Read {
 
 impl Volume {
     pub fn plainly_readable_bytes(&self) -> u64 {
-        // A resync and a verify go by when users came.
+        // A resync or verify must see application reads in order to pace itself.
         let is_plain = self.state.role == Role::Primary && self.state.connection <= Conn::Connected;
         let waits = self.is_frozen() || !self.frozen.is_empty() || self.gives_up;
         if is_plain && !waits && self.has_data() { self.met.size_sectors() * SECTOR_BYTES } else { 0 }
@@ -122,7 +123,7 @@ impl Volume {
         let Some(Work::Read(read)) = self.works.get_mut(key) else { return request.abandon() };
         read.request = Some(request);
         if result.is_err() {
-            // The peer may have it.
+            // The peer may have the data.
             self.data_failed(env);
             if self.has_data() {
                 return self.end_read(env, key, result);
@@ -140,7 +141,7 @@ impl Volume {
         }
     }
 
-    /// Data that a read asked the peer for; without any, the peer could not read them.
+    /// Handles the peer's reply to a read. `data` is `None` if the peer could not read it.
     pub fn data_came(&mut self, env: &mut Env<'_, '_>, at: Extent, id: BlockId, data: Option<&Bufs>) {
         let (serial, key) = of_id(id);
         let Some(Work::Read(read)) = self.works.get_mut(key).filter(|_| serial != 0) else {

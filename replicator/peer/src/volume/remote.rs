@@ -1,8 +1,8 @@
-//! Requests of the peer: its writes, in the order that it wants, and reads for a peer without a disk of its own.
+//! Requests from the peer: its writes, in the order that it requires, and reads for a diskless peer.
 //!
-//! Where both nodes are primary, writes to the same blocks may cross on their way. One side decides for both: its own write goes on,
-//! and the peer's is given back, as replaced where the own one covers it and to be sent again otherwise. The other side lets the
-//! deciding side's write wait until it heard what became of its own.
+//! If both nodes are primary, writes to the same blocks may cross in transit. One node resolves the conflict for both. Its own
+//! write proceeds, and it rejects the peer's: as superseded if its own write covers it, and for a retry otherwise. The other node
+//! delays the deciding node's write until it has learned the outcome of its own.
 
 use std::ops::Range;
 
@@ -15,31 +15,31 @@ use super::{Env, HAS_HEARD, SECTOR_BYTES, Volume, Work, blocks, sectors};
 use crate::epochs::Epoch;
 use crate::ranges::Use;
 
-/// Data of the peer's that wait for this node's disk; beyond that its packets wait.
+/// Maximum amount of peer data waiting for the local disk. Beyond it, the peer's packets are not read.
 const PEER_WRITE_BYTES_MAX: u64 = 64 << 20;
 
-/// A write of the peer's.
+/// A write from the peer.
 #[derive(Debug)]
 pub(super) struct PeerWrite {
-    /// None while the disk has it.
+    /// `None` while the request is at the disk.
     request: Option<Request>,
     extent: Extent,
     id: BlockId,
     seq: Seq,
     flags: DpFlags,
-    /// None once the connection that it came on is gone.
+    /// `None` once the connection on which it arrived is gone.
     epoch: Option<Epoch>,
     data_bytes: u64,
-    /// The peer had no disk when it sent this, and this disk does not say so of the blocks yet.
+    /// The peer was diskless when it sent the write, and the on-disk bitmap does not mark the blocks yet.
     is_unmarked: bool,
 }
 
-/// Writes that begin once the bitmap on the medium has their bits.
+/// Writes that start once their bits are on stable storage.
 #[derive(Debug, Default)]
 pub(super) struct Marking {
     queued: Vec<usize>,
     saving: Vec<usize>,
-    /// Pages that those wait for.
+    /// The pages that the writes in `saving` are waiting for.
     pages: Vec<(u32, Version)>,
 }
 
@@ -49,31 +49,31 @@ impl PeerWrite {
         own.start < other.end && other.start < own.end
     }
 
-    /// Whether it came on a connection that is gone.
+    /// Whether the write arrived on a connection that is gone.
     pub(super) fn is_old(&self) -> bool {
         self.epoch.is_none()
     }
 }
 
-/// A read of the peer's.
+/// A read from the peer.
 #[derive(Debug)]
 pub(super) struct PeerRead {
     extent: Extent,
     id: BlockId,
-    /// The disk has it.
+    /// The read has been submitted to the disk.
     is_out: bool,
     is_wanted: bool,
 }
 
-/// How a write of the peer's meets one of this node's.
+/// How a peer write overlaps a local write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Met {
-    /// That one covers it.
+    /// This local write covers it completely.
     Covered(usize),
     InPart,
 }
 
-/// What a write of the peer's does.
+/// The operation of a peer write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
     Write,
@@ -82,7 +82,7 @@ pub(crate) enum Change {
 }
 
 impl Volume {
-    /// A write came, with its data where it has any.
+    /// Handles a write from the peer, with its data if it has any.
     pub fn take_write(&mut self, env: &mut Env<'_, '_>, head: DataHead, change: Change, data: Bufs) {
         let DataHead { extent, id, seq, flags } = head;
         if sectors(extent).end > self.met.size_sectors() {
@@ -108,7 +108,7 @@ impl Volume {
         let is_unmarked = self.state.peer_disk < DiskState::Inconsistent;
         let write = PeerWrite { request, extent, id, seq, flags, epoch, data_bytes, is_unmarked };
         if is_unmarked {
-            // At once: a bitmap that is sent next has these bits.
+            // Mark the blocks immediately, so that the next bitmap sent includes them.
             self.mark(blocks(&sectors(extent)));
         }
         let key = self.works.insert(Work::PeerWrite(write));
@@ -118,7 +118,8 @@ impl Volume {
         self.advance(env);
     }
 
-    /// Begins writes whose order is known: the deciding side has to have heard all answers that the peer gave before it wrote.
+    /// Starts the writes whose order is known. The deciding node must first have received all acknowledgements that the peer sent
+    /// before the write.
     fn take_early(&mut self, env: &mut Env<'_, '_>) {
         while let Some(&key) = self.early.front() {
             let Some(Work::PeerWrite(write)) = self.works.get(key) else {
@@ -140,7 +141,7 @@ impl Volume {
         }
     }
 
-    /// Whether the peer's write meets one of this node's that the peer did not answer yet.
+    /// Whether a peer write overlaps a local write that the peer has not acknowledged yet.
     fn met_own_write(&self, range: &Range<u64>) -> Option<Met> {
         let mut met = None;
         for (token, own, usage) in self.ranges.holders(range) {
@@ -166,7 +167,7 @@ impl Volume {
         Some(write)
     }
 
-    /// The peer's write is not made here.
+    /// Rejects a peer write without performing it.
     pub(super) fn give_write_back(
         &mut self,
         env: &mut Env<'_, '_>,
@@ -193,7 +194,7 @@ impl Volume {
         }
     }
 
-    /// Whether the epochs before a write are over.
+    /// Whether the epochs before a write have finished.
     fn may_begin(&self, env: &Env<'_, '_>, write: &PeerWrite) -> bool {
         let (Some(epoch), Some(line)) = (write.epoch, env.line.as_ref()) else { return true };
         line.received.may_begin(epoch, self.config.ordering)
@@ -204,7 +205,7 @@ impl Volume {
         self.give_back(key, &sectors(write.extent));
     }
 
-    /// Goes on with a write that has its range, as far as it gets.
+    /// Advances a peer write that holds its range as far as possible.
     pub(super) fn go_on_peer_write(&mut self, env: &mut Env<'_, '_>, key: usize) {
         if self.is_saving() {
             return self.unsaved.push_back(key);
@@ -228,9 +229,11 @@ impl Volume {
         }
     }
 
-    /// Begins writes for a peer without a disk once the medium says that this node alone has them. Whether anything moved.
+    /// Starts the writes of a diskless peer once stable storage records that only this node has them. Returns whether there was
+    /// progress.
     ///
-    /// They take no part in the activity log: its slots may all be held by writes that wait for the peer, and that one for these.
+    /// These writes bypass the activity log. All its slots may be held by writes that wait for the peer, which may in turn be
+    /// waiting for these.
     pub(super) fn advance_marking(&mut self, env: &mut Env<'_, '_>) -> bool {
         let (is_set, has_disk) = (self.bitmaps.has_all_marks(), self.has_disk());
         let Marking { queued, saving, pages } = &mut self.marking;
@@ -254,7 +257,7 @@ impl Volume {
         true
     }
 
-    /// Begins writes that waited for the end of an epoch.
+    /// Starts the writes that were waiting for the end of an epoch.
     pub(super) fn start_peer_writes(&mut self, env: &mut Env<'_, '_>) {
         for key in std::mem::take(&mut self.later) {
             self.go_on_peer_write(env, key);
@@ -264,14 +267,14 @@ impl Volume {
     pub(super) fn peer_write_done(&mut self, env: &mut Env<'_, '_>, key: usize, result: Result<(), IoError>) {
         let Some(write) = self.forget_peer_write(key) else { return };
         self.give_back(key, &sectors(write.extent));
-        // What a disk that goes did not take is no fault of it.
+        // A write that was never submitted, because the disk is being detached, is not a disk error.
         if result.is_err() && write.request.is_none() {
             self.data_failed(env);
         }
         if let (Some(epoch), Some(line)) = (write.epoch, env.line.as_mut()) {
             line.received.written(epoch, true);
             let (extent, id) = (write.extent, write.id);
-            // What a disk did that goes may go with it.
+            // A write to a disk that is being detached may be lost with it.
             if result.is_err() || !self.has_disk() {
                 let seq = self.next_seq();
                 self.answer(env, MetaPacket::NegAck(BlockAck { extent, id, seq }));
@@ -283,7 +286,7 @@ impl Volume {
         self.look_at_yielding(env);
     }
 
-    /// An answer with that number came on the meta socket.
+    /// Records the sequence number of an acknowledgement from the meta socket.
     pub fn take_seq(&mut self, env: &mut Env<'_, '_>, seq: Seq) {
         if let Err(error) = self.seen.take(seq) {
             return self.break_off(env, error.to_string());
@@ -291,7 +294,7 @@ impl Volume {
         self.take_early(env);
     }
 
-    /// The peer closed an epoch: this disk's part in making it durable.
+    /// Flushes this disk for an epoch that the peer has closed.
     pub fn flush_for_peer(&mut self, env: &mut Env<'_, '_>) {
         let holds = self.hold_epoch(env);
         if let Some(line) = env.line.as_mut().filter(|_| holds) {
@@ -375,7 +378,7 @@ impl Volume {
         self.answer(env, MetaPacket::NegDreply(BlockAck { extent, id, seq }));
     }
 
-    /// The connection is gone: what the disk has not got yet is dropped, the rest ends without a word.
+    /// Drops the peer's unsubmitted requests after a disconnect. Submitted ones finish without an acknowledgement.
     pub(super) fn drop_peer_requests(&mut self) {
         self.early.clear();
         self.later.clear();

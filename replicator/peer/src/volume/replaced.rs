@@ -1,7 +1,8 @@
-//! Writes of the peer's that one of this node's covers, so that they are never made here.
+//! Peer writes that a local write supersedes, so that they are never performed here.
 //!
-//! The peer's user takes such a write for done, and a flush of that user's covers only what the peer counts. So it is answered once what
-//! stands in its place is on this disk for good. Nothing waits in a circle: that write has been given to the disk already.
+//! The peer's application considers such a write complete, and its flushes cover only the writes that the peer counts. The write
+//! is therefore acknowledged only once the superseding write is durable on this disk. This cannot deadlock, because that write
+//! has already been submitted to the disk.
 
 use block::{IoError, Request};
 use replicator_wire::MetaPacket;
@@ -10,27 +11,27 @@ use super::{Env, Volume, Work};
 
 #[derive(Debug)]
 struct Pair {
-    /// The peer's write, and the one that covers it.
+    /// The peer's write. `own` is the local write that covers it.
     peers: usize,
     own: usize,
 }
 
-/// See the module.
+/// Superseded peer writes that have not been acknowledged yet.
 #[derive(Debug, Default)]
 pub(super) struct Replaced {
     waiting: Vec<Pair>,
-    /// Writes of the peer's that the flush under way is for, and its work.
+    /// The peer writes that the flush in flight covers. `flush` is its key.
     flushed: Vec<usize>,
     flush: Option<usize>,
 }
 
 impl Volume {
-    /// The peer's write is covered by one of this node's.
+    /// Records that a local write supersedes a peer write.
     pub(super) fn replace(&mut self, peers: usize, own: usize) {
         self.replaced.waiting.push(Pair { peers, own });
     }
 
-    /// Has what stands in place of the peer's writes made durable. Whether anything moved.
+    /// Flushes the superseding writes. Returns whether there was progress.
     pub(super) fn advance_replaced(&mut self, env: &mut Env<'_, '_>) -> bool {
         if self.replaced.waiting.is_empty() || self.replaced.flush.is_some() {
             return false;
@@ -72,11 +73,11 @@ impl Volume {
         for peers in std::mem::take(&mut self.replaced.flushed) {
             self.give_write_back(env, peers, MetaPacket::Superseded);
         }
-        // An epoch without any other write is over by that.
+        // This may have finished an epoch that has no other writes.
         self.start_peer_writes(env);
     }
 
-    /// The connection is gone, and nobody waits for an answer.
+    /// Drops the pending acknowledgements after a disconnect.
     pub(super) fn forget_replaced(&mut self) {
         self.replaced = Replaced::default();
     }

@@ -1,12 +1,12 @@
-//! Copying what differs: the side with the older data asks for blocks, the other one sends them.
+//! Resync. The node with the older data requests blocks, and the other node sends them.
 //!
 //! ```text
 //!   target: Asked ─▶ data ─▶ written ─▶ durable ─▶ bits cleared ─▶ RS_WRITE_ACK
 //!   source:          read ─▶ sent ───────────────────────────────▶ bits cleared
 //! ```
 //!
-//! From the read on the source until the answer, no user writes to these blocks on either side, so that nothing older lands on
-//! something newer. A bit is cleared once the data cannot be lost any more.
+//! From the read on the source until the acknowledgement, no application on either node writes to these blocks, so older data
+//! never overwrites newer data. A bit is cleared only when the data can no longer be lost.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -29,32 +29,32 @@ use crate::bytes;
 use crate::generation::Rulebook;
 use crate::ranges::{Token, Use};
 
-/// How many answers to pings a state follows: one may be for a ping of before.
+/// How many ping replies are followed by a state packet. The first reply may belong to an earlier ping.
 const STATE_REPEATS: u8 = 2;
-/// Until blocks that the source could not read are tried again: the first time, and at most.
+/// The initial and the maximum delay before blocks that the source could not read are retried.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
 
-/// Before a resync that was too fast is looked at again.
+/// The poll interval of a resync that has exceeded its rate limit.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// A resync to this node.
 #[derive(Debug, Default)]
 pub(super) struct Resync {
     cursor: Cursor,
-    /// Blocks under way.
+    /// The number of blocks in flight.
     open: u64,
-    /// The peer goes ahead: nothing more is asked for.
+    /// The peer has gone Ahead, so no more blocks are requested.
     pub(super) is_called_off: bool,
-    /// The cursor came to the end, and where it stopped in a run that was too long for one request.
+    /// The cursor has reached the end. `rest` is the remainder of a run that was too long for one request.
     is_through: bool,
     rest: Range<u64>,
-    /// The data are here, and something to the same blocks goes first.
+    /// Fetches whose data has arrived but must wait for another request to the same blocks.
     here: Vec<usize>,
-    /// Written, and not durable yet.
+    /// Fetches that are written but not yet durable.
     written: Vec<usize>,
     /// Blocks that the source cannot read.
     failed: u64,
-    /// How often it went to the end without them, and when it is to try them again.
+    /// How many passes have ended with unreadable blocks. `again` is the time of the next retry.
     failures: u32,
     again: Option<Mono>,
     speed: Speed,
@@ -63,23 +63,23 @@ pub(super) struct Resync {
     serial: u32,
 }
 
-/// What a resync may still copy.
+/// The token bucket that limits the resync rate.
 #[derive(Debug, Default)]
 struct Speed {
-    /// Bytes, less than none after a long request.
+    /// The remaining budget in bytes, which is negative after a large request.
     left: i64,
     since: Option<Mono>,
-    /// When it is to be looked at again.
+    /// When to check the budget again.
     due: Option<Mono>,
 }
 
 impl Speed {
-    /// Whether more may be asked for, at so many bytes in a second.
+    /// Whether more may be requested under `limit`, in bytes per second.
     fn allows(&mut self, now: Mono, limit: Option<u64>) -> bool {
         let Some(limit) = limit else { return true };
         let passed = now.since(self.since.unwrap_or(now));
         let gained = (passed.as_micros().min(1_000_000) as u64 * limit / 1_000_000) as i64;
-        // Not more than a tenth of a second is saved up.
+        // The budget accumulates for at most a tenth of a second.
         self.left = (self.left + gained).min((limit / 10) as i64);
         self.since = Some(now);
         self.due = (self.left < 0).then(|| now + PAUSE);
@@ -87,12 +87,12 @@ impl Speed {
     }
 }
 
-/// A flush of what a resync wrote.
+/// A flush of resync writes.
 #[derive(Debug)]
 pub(super) struct ResyncFlush {
     covers: usize,
     began: Mono,
-    /// Of the resync.
+    /// The serial number of the resync.
     serial: u32,
 }
 
@@ -104,40 +104,40 @@ impl Fetch {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// It waits for its range.
+    /// Waiting for its range lock.
     Waits,
-    /// This node reads what it has, so that the source sends what differs.
+    /// Reading the local blocks, so that the source sends only what differs.
     Reading,
     Asked,
-    /// The data are here, and something to the same blocks goes first.
+    /// The data has arrived but must wait for another request to the same blocks.
     Here,
     Writing,
     Written,
 }
 
-/// Blocks that come from the peer.
+/// A request for resync blocks from the peer.
 #[derive(Debug)]
 pub(super) struct Fetch {
-    /// Of the resync that asked, and its own: keys are used again.
+    /// The serial number of the resync, and the request's own ID. Both are needed because keys are reused.
     serial: u32,
     id: BlockId,
     blocks: Range<u64>,
     sectors: Range<u64>,
     stage: Stage,
-    /// What is to be written, and how much of it the disk has.
+    /// The writes to submit. `open` counts those at the disk.
     requests: Vec<Request>,
     open: usize,
     asked: Mono,
-    /// The source has the same: there is nothing to write.
+    /// The source has the same data, so nothing is written.
     is_same: bool,
 }
 
 impl Volume {
     // The target.
 
-    /// The source named the generation that the target has meanwhile.
+    /// Handles SYNC_UUID, with which the source names the target's generation during the resync.
     pub fn take_sync_uuid(&mut self, env: &mut Env<'_, '_>, uuid: Uuid) {
-        // It may overtake the answer to the request on which it follows.
+        // The packet may overtake the reply to the state change request that caused it.
         let asked = self.asked.as_ref().is_some_and(|a| a.is_for(Conn::StartingSyncT));
         if asked || self.state.connection == Conn::StartingSyncT {
             self.bitmaps.early_uuid = Some(uuid);
@@ -154,16 +154,16 @@ impl Volume {
         self.begin_as_target(env, uuid);
         let blocks = self.out_of_sync().unwrap_or_default();
         self.new_resync();
-        // Also where it waits for somebody before the first block.
+        // Reset this even if the resync is paused before its first block.
         self.is_end_known = false;
         self.change(env, State { connection: Conn::SyncTarget, disk: DiskState::Inconsistent, ..self.state });
-        // The disk has to say that it is not whole before anything is written to it.
+        // The disk must be recorded as Inconsistent before anything is written to it.
         self.save(env, |_| ());
         self.tell(env, Event::ResyncBegins { blocks });
         self.advance(env);
     }
 
-    /// Whether whoever wanted to know before a resync has heard of it; asks.
+    /// Whether the `BeforeResync` notification has been answered. Sends it if necessary.
     pub(super) fn may_resync(&mut self, env: &mut Env<'_, '_>) -> bool {
         if !self.config.asks_before_resync || self.bitmaps.asked == Asked::Yes {
             return true;
@@ -175,7 +175,7 @@ impl Volume {
         false
     }
 
-    /// The answer.
+    /// Handles the answer to the `BeforeResync` notification.
     pub fn resync_may_begin(&mut self, env: &mut Env<'_, '_>) {
         if self.bitmaps.asked != Asked::Open {
             return;
@@ -187,7 +187,7 @@ impl Volume {
         self.advance(env);
     }
 
-    /// Time has passed: a resync that was too fast may go on, and who waited for the peer without it.
+    /// Runs the due timers. A throttled resync may continue, and a wait for the peer may expire.
     pub fn tick(&mut self, env: &mut Env<'_, '_>) {
         self.look_at_return(env.cx.now);
         self.look_at_hope(env.cx.now);
@@ -202,7 +202,7 @@ impl Volume {
         self.advance(env);
     }
 
-    /// When [`Volume::tick`] is to be called.
+    /// When to call [`Volume::tick`].
     pub fn due(&self) -> Option<Mono> {
         let resync =
             self.resync.iter().flat_map(|resync| [resync.speed.due, resync.window.due(), resync.again]);
@@ -211,7 +211,7 @@ impl Volume {
         [pace, self.ahead.due(), self.return_due(), self.hopes].into_iter().flatten().min()
     }
 
-    /// Begins with the first block, and keeps what is under way of a resync on this connection.
+    /// Restarts at the first block, and keeps the requests in flight of an earlier resync on this connection.
     fn new_resync(&mut self) {
         let old = self.resync.take();
         if let (Some(mut old), Some(disk)) = (old, &mut self.disk) {
@@ -225,7 +225,7 @@ impl Volume {
         self.resync = Some(Resync { serial: self.serial, ..Resync::default() });
     }
 
-    /// Asks for more, and ends what is done. Whether anything moved.
+    /// Requests more blocks and finishes completed ones. Returns whether there was progress.
     pub(super) fn advance_resync(&mut self, env: &mut Env<'_, '_>) -> bool {
         let mut moved = self.clear_served(env);
         if self.resync.is_none() || !matches!(self.state.connection, Conn::SyncTarget | Conn::Behind) {
@@ -261,7 +261,7 @@ impl Volume {
         moved
     }
 
-    /// The next blocks to ask for, if there is room for them.
+    /// The next blocks to request, if the window and the rate limit allow that.
     fn next_fetch(&mut self, env: &mut Env<'_, '_>) -> Option<Range<u64>> {
         let (now, others) = (env.cx.now, self.others(env.cx.now));
         let (resync, disk) = (self.resync.as_mut().filter(|r| r.again.is_none())?, self.disk.as_mut()?);
@@ -287,10 +287,10 @@ impl Volume {
                 }
             }
         }
-        // Requests end at multiples of their size, so that both disks see whole megabytes.
+        // Align requests to their size, so that both disks see whole megabytes.
         let end = (resync.rest.start / request_blocks + 1) * request_blocks;
         let blocks = resync.rest.start..end.min(resync.rest.end);
-        // The cursor holds the page now; the request holds it for itself until its bits are cleared.
+        // The cursor pins the page now. The request pins it separately until its bits are cleared.
         if disk.metadata.bitmap().hold(Bitmap::page_of(blocks.start)).is_err() {
             return None;
         }
@@ -321,7 +321,7 @@ impl Volume {
         }
     }
 
-    /// Asks for blocks, or reads this node's first where digests are compared.
+    /// Requests blocks. If digests are compared, first reads the local blocks.
     pub(super) fn ask(&mut self, env: &mut Env<'_, '_>, key: usize) {
         let agreed = env.line.as_ref().map(|line| line.agreed);
         let compares = self.met.after_crash || !self.config.csums_after_crash_only;
@@ -356,7 +356,7 @@ impl Volume {
         }
     }
 
-    /// This node's data were read: the source gets their digest.
+    /// Sends the digest of the local blocks to the source.
     fn ask_for_newer(&mut self, env: &mut Env<'_, '_>, key: usize, data: &Bufs) {
         let Some(algorithm) = env.line.as_ref().and_then(|line| line.agreed.csums) else {
             return self.drop_fetch(key);
@@ -367,20 +367,20 @@ impl Volume {
         self.ask_with(env, key, DataPacket::CsumRsRequest, Bufs::from_iter([payload]));
     }
 
-    /// The source has the same data as this node.
+    /// Handles the reply that the source has the same data as this node.
     pub fn take_same(&mut self, env: &mut Env<'_, '_>, at: Extent) {
         let Some(key) = self.find_asked(at) else {
             return self.is_late(env, format!("blocks that nobody asked for are the same: {at:?}"));
         };
         if let Some(Work::Fetch(fetch)) = self.works.get_mut(key) {
-            // It may be in the disk's cache alone.
+            // The local data still needs a flush, because it may be only in the disk's cache.
             (fetch.stage, fetch.is_same) = (Stage::Written, true);
         }
         self.is_written(env, key);
         self.advance(env);
     }
 
-    /// The source cannot read blocks.
+    /// Handles the reply that the source cannot read some blocks.
     pub fn take_unreadable(&mut self, env: &mut Env<'_, '_>, at: Extent) {
         if self.cannot_compare(env, at) {
             return;
@@ -395,8 +395,8 @@ impl Volume {
         self.advance(env);
     }
 
-    /// The name of a request for blocks. DRBD takes but one in the answer that ends it; between two Plinths each has its own, so that no
-    /// late answer is taken for another one's.
+    /// The ID for a block request. DRBD accepts only one fixed ID in the final acknowledgement. Between two Plinth nodes each
+    /// request has its own, so that a late reply is never matched to another request.
     pub(super) fn name_asked(&mut self, env: &Env<'_, '_>, key: usize) -> BlockId {
         let rules = env.line.as_ref().map(|line| line.agreed.policies.rules);
         if !matches!(rules, Some(Rulebook::Plinth { .. })) {
@@ -414,7 +414,7 @@ impl Volume {
         }
     }
 
-    /// Blocks that were asked for read as zeros.
+    /// Handles the reply that the requested blocks are all zeroes.
     pub fn take_hole(&mut self, env: &mut Env<'_, '_>, at: Extent) {
         match self.find_asked(at) {
             Some(key) => self.write_newer(env, key, at, None),
@@ -422,7 +422,7 @@ impl Volume {
         }
     }
 
-    /// The data of blocks that were asked for; `None`: they read as zeros.
+    /// Handles the data of requested blocks. `None` means all zeroes.
     pub fn take_resync_data(&mut self, env: &mut Env<'_, '_>, at: Extent, id: BlockId, data: Option<Bufs>) {
         let is_it = |key: &usize| matches!(self.works.get(*key), Some(Work::Fetch(f)) if f.id == id);
         match self.find_asked(at).filter(is_it) {
@@ -448,8 +448,8 @@ impl Volume {
         self.advance(env);
     }
 
-    /// Writes blocks that came, once the peer's writes to them are done: these are older.
-    /// False while they wait.
+    /// Writes received blocks once the peer's writes to them, which are older, have completed. Returns false while they must
+    /// wait.
     fn land(&mut self, env: &mut Env<'_, '_>, key: usize) -> bool {
         let Some(Work::Fetch(fetch)) = self.works.get(key) else { return true };
         let sectors = fetch.sectors.clone();
@@ -464,7 +464,7 @@ impl Volume {
         true
     }
 
-    /// Whether something that the peer wrote there before is not on this node's disk yet.
+    /// Whether an earlier peer write to these sectors has not reached the local disk yet.
     pub(super) fn awaits_peer_write(&self, sectors: &Range<u64>) -> bool {
         self.ranges.holders(sectors).any(|(_, _, usage)| usage == Use::PeerWrite)
             || self.ranges.awaits(sectors, Use::PeerWrite)
@@ -483,7 +483,7 @@ impl Volume {
         moved
     }
 
-    /// The disk has read or written blocks of a resync.
+    /// Completes a disk read or write of resync blocks.
     pub(super) fn fetch_done(
         &mut self,
         env: &mut Env<'_, '_>,
@@ -500,7 +500,7 @@ impl Volume {
         if fetch.open > 0 {
             return;
         }
-        // Where the connection on which it came is gone, the source does not know that it is here.
+        // If its connection is gone, the source does not know that the data arrived.
         let is_wanted = self.resync.as_ref().is_some_and(|resync| resync.serial == fetch.serial);
         if !is_wanted || !has_disk {
             return self.drop_fetch(key);
@@ -525,7 +525,7 @@ impl Volume {
         }
     }
 
-    /// One flush for what was written meanwhile.
+    /// Issues one flush for everything written since the last one.
     fn flush_written(&mut self, env: &mut Env<'_, '_>) {
         let Some(resync) = &mut self.resync else { return };
         if resync.written.is_empty() || resync.is_flushing {
@@ -558,7 +558,7 @@ impl Volume {
             let (blocks, extent) = (fetch.blocks.clone(), extent(&fetch.sectors).filter(|_| !fetch.is_same));
             let id = fetch.id;
             if let Some(disk) = &mut self.disk {
-                // The page is held since the blocks were asked for.
+                // Cannot fail: the page has been pinned since the blocks were requested.
                 let _ = disk.metadata.clear(blocks);
             }
             self.drop_fetch(key);
@@ -581,8 +581,8 @@ impl Volume {
         }
     }
 
-    /// The source cannot read some blocks, and this disk is not whole without them. Disks get over many errors, so they are tried again; a
-    /// DRBD that is the source takes the resync for over.
+    /// Handles blocks that the source could not read, without which this disk stays inconsistent. They are retried, because many
+    /// disk errors are transient. A DRBD source, however, considers the resync finished.
     fn miss_blocks(&mut self, env: &mut Env<'_, '_>, blocks: u64) {
         let rules = env.line.as_ref().map(|line| line.agreed.policies.rules);
         if matches!(rules, Some(Rulebook::Plinth { .. })) {
@@ -600,7 +600,7 @@ impl Volume {
         self.say_state(env);
     }
 
-    /// Tells the target that this node knows of the end. Whether there was something to say.
+    /// Confirms the end of the resync to the target. Returns whether it sent anything.
     pub(super) fn advance_end(&mut self, env: &mut Env<'_, '_>) -> bool {
         if !self.is_end_to_say || self.is_saving() {
             return false;
@@ -610,7 +610,7 @@ impl Volume {
         true
     }
 
-    /// Everything is the same: this side says so, and the other one concludes it.
+    /// Ends a resync because all blocks are in sync. This node reports its new state, from which the peer infers the end.
     pub(super) fn end_resync(&mut self, env: &mut Env<'_, '_>) {
         let as_target = self.state.connection == Conn::SyncTarget;
         let is_drbd = env.line.as_ref().is_some_and(|line| line.agreed.policies.rules == Rulebook::Drbd);
@@ -624,7 +624,8 @@ impl Volume {
             self.change(env, State { connection: Conn::Connected, disk: DiskState::UpToDate, ..self.state });
             self.is_end_unheard = !is_drbd && !self.is_end_known;
             if is_drbd {
-                // DRBD's source hears of the end only if it took all answers before, and they come on the other socket.
+                // A DRBD source notices the end only if it has processed all acknowledgements first, and those travel on the
+                // other socket.
                 self.state_repeats = STATE_REPEATS;
                 self.answer(env, MetaPacket::Ping);
             }
@@ -634,20 +635,20 @@ impl Volume {
                 env,
                 State { connection: Conn::Connected, peer_disk: DiskState::UpToDate, ..self.state },
             );
-            // The target may go on alone once it hears of that: this disk has to know it first.
+            // The target may continue alone once it has the confirmation, so the end must be persisted on this disk first.
             self.is_end_to_say = !is_drbd;
         }
         if let (Some(own), Some(peer)) = (self.uuids(), &mut self.met.uuids) {
             *peer = own;
         }
         if let Some(disk) = &mut self.disk {
-            // Or all of it would be copied again after a crash.
+            // Persist the cleared bits, or everything would be copied again after a crash.
             disk.metadata.settle();
         }
         self.tell(env, Event::ResyncEnds { as_target });
     }
 
-    /// The peer has taken everything that was said on the meta socket before a ping.
+    /// Handles a ping reply, which shows that the peer has processed everything sent on the meta socket before the ping.
     pub fn take_ping_ack(&mut self, env: &mut Env<'_, '_>) {
         if self.state_repeats > 0 {
             self.state_repeats -= 1;
@@ -655,10 +656,10 @@ impl Volume {
         }
     }
 
-    /// The connection is gone.
+    /// Stops the resync after a disconnect.
     pub(super) fn stop_resync(&mut self) {
         let is_idle = |(key, work): (usize, &Work)| match work {
-            // The disk still has the others.
+            // The other fetches are still at the disk.
             Work::Fetch(fetch) if !matches!(fetch.stage, Stage::Writing | Stage::Reading) => Some(key),
             _ => None,
         };

@@ -1,7 +1,7 @@
-//! A node that was primary when its daemon ended, and is to be primary again.
+//! A returning primary: a node that was primary when its daemon stopped, and is to be promoted again.
 //!
-//! Meanwhile the peer may have been promoted and written to. Where it was connected, its word is waited for; until then this node's
-//! users wait, too. Where it was gone before, it gets some seconds to come: it may have gone on since.
+//! The peer may have been promoted and written to in the meantime. If it was connected, this node waits to consult it, and
+//! application I/O waits too. If it was already absent, it gets a few seconds to connect, because it may have continued since.
 
 use base::Mono;
 use replicator_wire::state::StateAnswer;
@@ -12,32 +12,32 @@ use crate::api::{Agreement, Event};
 use crate::decide::Decision;
 use crate::generation::Rulebook;
 
-/// Whether the target of a resync can do without the rest of it: only its daemon had crashed, so that its disk has everything that was
-/// answered, as the source's has. They differ in what nobody had an answer for.
+/// Tracks whether a resync target can do without the rest of the resync. If only its daemon crashed, its disk has every completed
+/// write, as the source's has. The disks then differ only in writes that never completed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Spare {
-    /// The machine and its disk's cache are those of before the crash.
+    /// The host and its disk's cache survived the crash.
     outlived: bool,
     is_whole: bool,
     /// The generations from before the resync.
     uuids: Option<Uuids>,
 }
 
-/// Whether a node is to be primary again.
+/// Whether a node is returning as primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Return {
     #[default]
     No,
-    /// It leaves for a moment.
+    /// The node is leaving briefly.
     Leaving,
-    /// As soon as that is safe; not before, unless the peer comes.
+    /// Promote as soon as that is safe, but not before this time unless the peer connects.
     Due(Mono),
-    /// It was not allowed as things stand.
+    /// The promotion was refused in the current state.
     Refused,
 }
 
 impl Volume {
-    /// This node is to be primary again. Its users' requests wait.
+    /// Schedules this node's return as primary. Application requests wait until then.
     pub(super) fn return_as_primary(&mut self, env: &mut Env<'_, '_>, due: Mono) {
         if self.state.role != Role::Primary {
             self.comes_back = Return::Due(due);
@@ -47,7 +47,7 @@ impl Volume {
         self.advance(env);
     }
 
-    /// The daemon ends, and the next one makes this node what it was: nobody gets an error for that.
+    /// Demotes because the daemon is stopping. The next daemon restores the role, so no request fails.
     pub fn stand_down(&mut self, env: &mut Env<'_, '_>) {
         let connected = self.state.connection >= Conn::Connected;
         if self.state.role == Role::Primary {
@@ -61,7 +61,7 @@ impl Volume {
         self.advance(env);
     }
 
-    /// A resync to this node is to begin, as both nodes decided.
+    /// Determines whether a resync to this node, which the handshake has decided on, could be abandoned safely.
     pub(super) fn look_at_spare(&mut self, agreed: &Agreement, decision: &Decision) {
         let own = self.disk.as_ref().is_some_and(|disk| disk.crashed_primary && !disk.crashed_before);
         let peer = self.met.uuids.is_none_or(|u| u.bits_set > 0 || u.flags.has(UuidFlags::CRASHED_PRIMARY));
@@ -72,18 +72,18 @@ impl Volume {
         self.spare = Spare { outlived: false, is_whole, uuids: None };
     }
 
-    /// The disk gets other generations until the resync is over.
+    /// Saves the generations, because the disk gets different ones during the resync.
     pub(super) fn keep_spare(&mut self) {
         let uuids = self.disk.as_ref().map(|disk| super::generations::of(&disk.superblock));
         self.spare.uuids = uuids.filter(|_| self.spare.is_whole);
     }
 
-    /// The source knows of blocks that this disk does not have, or the resync is over.
+    /// Drops the fallback, because the source has blocks that this disk lacks or the resync has finished.
     pub(super) fn forget_spare(&mut self) {
         self.spare = Spare { outlived: self.spare.outlived, ..Spare::default() };
     }
 
-    /// The source is lost. Whether the disk is as good as it was before the resync.
+    /// Falls back to the saved generations after the source is lost. Returns whether the disk is as usable as before the resync.
     pub(super) fn use_spare(&mut self, env: &mut Env<'_, '_>) -> bool {
         let Spare { is_whole, uuids, .. } = std::mem::take(&mut self.spare);
         if let Some(before) = uuids {
@@ -92,17 +92,17 @@ impl Volume {
         is_whole && (Conn::WFBitMapT..=Conn::PausedSyncT).contains(&self.state.connection)
     }
 
-    /// Whether this node is still to be primary again.
+    /// Whether this node has yet to become primary again.
     pub fn is_returning(&self) -> bool {
         self.comes_back != Return::No
     }
 
-    /// Whether the peer may not take over: this node's users only wait.
+    /// Whether the peer must not take over, because this node's applications are only waiting.
     pub(super) fn keeps_role(&self) -> bool {
         matches!(self.comes_back, Return::Leaving | Return::Due(_))
     }
 
-    /// Becomes primary as soon as that is safe. Whether anything moved.
+    /// Promotes as soon as that is safe. Returns whether there was progress.
     pub(super) fn advance_return(&mut self, env: &mut Env<'_, '_>) -> bool {
         let Return::Due(due) = self.comes_back else { return false };
         let met = self.state.connection >= Conn::Connected;
@@ -115,28 +115,28 @@ impl Volume {
         true
     }
 
-    /// Something else is known of the peer: it may be allowed now.
+    /// Retries a refused promotion, because the peer's state has changed.
     pub(super) fn may_return(&mut self) {
         if self.comes_back == Return::Refused {
             self.comes_back = Return::Due(Mono::ZERO);
         }
     }
 
-    /// When a peer that does not come is not waited for any longer.
+    /// When the wait for an absent peer expires.
     pub(super) fn return_due(&self) -> Option<Mono> {
         if let Return::Due(due) = self.comes_back { Some(due).filter(|due| *due > Mono::ZERO) } else { None }
     }
 
-    /// Time has passed.
+    /// Expires the wait for the peer.
     pub(super) fn look_at_return(&mut self, now: Mono) {
         if self.return_due().is_some_and(|due| due <= now) {
             self.comes_back = Return::Due(Mono::ZERO);
         }
     }
 
-    /// What became of a change of the role.
+    /// Handles the result of a role change.
     pub(super) fn answer_return(&mut self, env: &mut Env<'_, '_>, answer: Result<(), StateAnswer>) {
-        // Another node has taken over, or an admin decided.
+        // Another node has taken over, or an administrator has decided.
         if self.is_returning() && matches!(answer, Ok(()) | Err(StateAnswer::TWO_PRIMARIES)) {
             self.comes_back = Return::No;
             self.tell(env, Event::Returned { as_primary: self.state.role == Role::Primary });

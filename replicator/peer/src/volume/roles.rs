@@ -1,4 +1,4 @@
-//! Changes of the state that somebody asks for. What concerns both nodes is granted by the peer first.
+//! Requested state changes. A change that affects both nodes needs the peer's consent first.
 
 use std::ops::Range;
 
@@ -8,13 +8,13 @@ use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, MetaPacket
 use super::{Env, Volume};
 use crate::state::{check, check_step, settle};
 
-/// What the peer was asked for.
+/// A state change that was requested from the peer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Asked {
     change: StateChange,
-    /// Whatever this node's data are worth.
+    /// Promote regardless of the state of this node's data.
     forced: bool,
-    /// Blocks of a verify.
+    /// The blocks to verify.
     range: Range<u64>,
 }
 
@@ -40,7 +40,7 @@ pub(super) fn with(state: &State, change: StateChange) -> State {
 }
 
 impl Volume {
-    /// Makes this node primary; `forced`: whatever its data are worth. [`Event::Answered`] follows.
+    /// Promotes this node. `forced` does so regardless of the state of its data. [`Event::Answered`] follows.
     pub fn promote(&mut self, env: &mut Env<'_, '_>, forced: bool) {
         let whole = forced && self.state.disk < DiskState::UpToDate && self.has_disk();
         let disk = whole.then_some(DiskState::UpToDate);
@@ -48,12 +48,12 @@ impl Volume {
         self.ask_for(env, Asked { change, forced: whole, range: 0..0 });
     }
 
-    /// Makes it secondary. Its users are done with it.
+    /// Demotes this node. Applications must have finished using the device.
     pub fn demote(&mut self, env: &mut Env<'_, '_>) {
         self.want(env, StateChange { role: Some(Role::Secondary), ..StateChange::default() });
     }
 
-    /// Gives the disk back, if the data can do without it. [`Event::Detached`] follows; `forced`: in any case.
+    /// Detaches the disk if the data stays accessible without it, or in any case if `forced` is set. [`Event::Detached`] follows.
     pub fn detach(&mut self, env: &mut Env<'_, '_>, forced: bool) {
         if forced {
             self.let_disk_go(env);
@@ -62,7 +62,7 @@ impl Volume {
         self.want(env, StateChange { disk: Some(DiskState::Failed), ..StateChange::default() });
     }
 
-    /// Has all blocks copied, to this node or from it.
+    /// Requests a full resync to or from this node.
     pub(super) fn ask_for_resync(&mut self, env: &mut Env<'_, '_>, connection: Conn) {
         self.want(env, StateChange { connection: Some(connection), ..StateChange::default() });
     }
@@ -73,7 +73,7 @@ impl Volume {
         self.ask_for(env, Asked { change, forced: false, range });
     }
 
-    /// Whether something is being agreed on with the peer.
+    /// Whether a state change is being negotiated with the peer.
     pub(crate) fn is_changing(&self) -> bool {
         self.asked.is_some()
             || self.gives_up
@@ -99,7 +99,7 @@ impl Volume {
             self.answer_return(env, Err(answer));
             return self.answer_admin(env, Err(answer));
         }
-        // Of a demotion and of what becomes of this disk the peer only hears.
+        // A demotion or a change of the local disk's state needs no consent. The peer is only notified.
         let leaves = asked.change.disk == Some(DiskState::Failed);
         let concerns_peer =
             asked.change.role == Some(Role::Primary) || asked.change.connection.is_some() || leaves;
@@ -121,7 +121,7 @@ impl Volume {
             self.clear_trail();
         }
         if asked.forced {
-            // The peer hears of the new generation before it hears of the new state.
+            // The peer must receive the new generation before the new state.
             self.state.role = new.role;
             self.new_generation(env);
             self.say_uuids(env);
@@ -136,7 +136,7 @@ impl Volume {
         self.advance(env);
     }
 
-    /// Both nodes agreed on a full resync, or on a verify.
+    /// Starts the full resync or the verify that both nodes have agreed on.
     fn begin_what_was_agreed(&mut self, connection: Option<Conn>, range: Range<u64>) {
         match connection {
             Some(Conn::StartingSyncS | Conn::StartingSyncT) => {
@@ -149,14 +149,14 @@ impl Volume {
         }
     }
 
-    /// The peer answered.
+    /// Handles the peer's reply to a state change request.
     pub fn take_answer(&mut self, env: &mut Env<'_, '_>, answer: StateAnswer) {
         let Some(asked) = self.asked.take() else {
             return self.break_off(env, "an answer to no change of the state".to_owned());
         };
         let has_lost_disk = asked.change.connection.is_some() && !self.has_disk();
         let answer = if has_lost_disk && answer.is_granted() {
-            // Or it has another one, which would count as whole before anybody looked at it.
+            // The disk is gone, or another one is being attached that would count as up to date before it had been compared.
             self.say_state(env);
             StateAnswer::NO_LOCAL_DISK
         } else {
@@ -169,7 +169,7 @@ impl Volume {
         self.answer_admin(env, Err(answer));
     }
 
-    /// The peer asks.
+    /// Handles the peer's state change request.
     pub fn take_request(&mut self, env: &mut Env<'_, '_>, change: StateChange) {
         let answer = self.grant(env, change.mirrored());
         self.answer(env, MetaPacket::StateChgReply(answer));
@@ -199,7 +199,7 @@ impl Volume {
         }
         self.has_lost_disk |= change.peer_disk == Some(DiskState::Failed);
         self.begin_what_was_agreed(change.connection, 0..0);
-        // What became of the peer's disk is said by its own state, with its generations before it.
+        // The peer reports its new disk state itself, after its generations.
         self.change(env, State { peer_disk: self.state.peer_disk, ..new });
         StateAnswer::GRANTED
     }

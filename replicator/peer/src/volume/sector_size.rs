@@ -1,8 +1,9 @@
 //! The device's sector size, on which both nodes agree.
 //!
-//! Partition tables and file systems depend on the sector size that they were made with, so it follows the data: a node that gets its
-//! data from the peer takes the peer's sector size, and records it in its metadata if its own disk has another one. The engine emulates
-//! smaller sectors on a disk with larger ones. DRBD and older releases cannot, so they are refused if their disk could not take our writes.
+//! Partition tables and file systems depend on the sector size that they were created with, so the size follows the data. A node
+//! that gets its data from the peer adopts the peer's sector size, and records it in its metadata if its own disk has a different
+//! one. The engine emulates smaller sectors on a disk with larger ones. DRBD and older releases cannot do that, so they are
+//! refused if their disk could not accept our writes.
 
 use replicator_ondisk::Flags;
 use replicator_wire::packet::{Sizes, SizesFlags};
@@ -31,7 +32,7 @@ impl SectorSize {
         self.own
     }
 
-    /// A disk was attached. A primary keeps the sector size that its users know.
+    /// Takes the sector size of a newly attached disk. A primary keeps the size that its applications know.
     pub fn attached(&mut self, attachment: &Attachment, role: Role) {
         if role == Role::Primary && self.is_fixed {
             return;
@@ -48,14 +49,14 @@ impl SectorSize {
         }
     }
 
-    /// To be called with each new state, before it is saved.
+    /// Call this with each new state, before the state is saved.
     pub fn state_changed(&mut self, new: &State) {
         if new.connection < Conn::WFReportParams {
             self.peer = None;
         }
         let has_peers_data = new.connection >= Conn::Connected && new.peer_disk == DiskState::UpToDate;
         if has_peers_data && new.disk != DiskState::UpToDate {
-            // A resync replaces the data that the sector size came from. A primary keeps the size that its users know.
+            // A resync replaces the data that the sector size came from. A primary keeps the size that its applications know.
             self.is_fixed &= new.disk != DiskState::Inconsistent || new.role == Role::Primary;
             self.follow_peer();
         }
@@ -64,7 +65,7 @@ impl SectorSize {
 }
 
 impl Volume {
-    /// Notes the peer's sector size. An error says why both nodes cannot work together.
+    /// Records the peer's sector size. An error says why the nodes are incompatible.
     pub(super) fn take_sector_size(&mut self, sizes: &Sizes) -> Result<(), String> {
         let peer = sizes.limits.logical_block;
         // Old protocol versions send none.

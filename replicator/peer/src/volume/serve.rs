@@ -1,6 +1,6 @@
-//! Blocks that the peer asks for: for a resync from this node, and for a verify that the peer began.
+//! Serves the blocks that the peer requests, for a resync from this node or for a verify that the peer started.
 //!
-//! From the read until the peer's answer nobody writes to these blocks here.
+//! Local writes to these blocks wait from the read until the peer's acknowledgement.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -20,50 +20,50 @@ use crate::api::Event;
 use crate::bytes;
 use crate::ranges::Use;
 
-/// Requests of the peer that are remembered; beyond that its packets wait.
+/// Maximum number of outstanding requests from the peer. Beyond it, the peer's packets are not read.
 const SERVES_MAX: usize = 20_000;
-/// What is read for the peer, and not answered by it, while nobody else uses the device and while somebody does. It is the peer that knows
-/// how much is right; what it cannot see are users who only read here.
+/// Limits on data that was read for the peer and not yet acknowledged, while the device is idle and while it is in use. The peer
+/// does the flow control, but it cannot see applications that only read on this node.
 const IDLE_BYTES_MAX: u64 = 32 << 20;
 const USED_BYTES_MAX: u64 = 1 << 20;
 
-/// What the peer wants of blocks.
+/// What the peer requests for a range of blocks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Wants {
     Data,
-    /// Zeros may be answered by a word.
+    /// The data, or a short reply if it is all zeroes.
     ThinData,
-    /// Data with another digest than this.
+    /// The data, unless it has this digest.
     Newer(Digest),
-    /// Their digest.
+    /// The digest.
     Digest,
 }
 
-/// Blocks that the peer asked for.
+/// A block request from the peer.
 #[derive(Debug)]
 pub(super) struct Serve {
     extent: Extent,
     id: BlockId,
     wants: Wants,
-    /// It counts among the bytes that are served, and the disk is reading it.
+    /// The request counts toward the bytes being served. `is_out` is set while the disk is reading it.
     is_started: bool,
     is_out: bool,
     /// False once the connection is gone.
     is_wanted: bool,
-    /// Pages of the bitmap that are held to clear its bits.
+    /// The number of bitmap pages that are pinned in order to clear its bits.
     held: u32,
 }
 
-/// What the peer asks for, all together.
+/// All outstanding block requests from the peer.
 #[derive(Debug, Default)]
 pub(super) struct Serving {
     count: usize,
     bytes: u64,
-    /// They have their range, and no room yet.
+    /// Requests that hold their range but are waiting for buffer credit.
     waiting: VecDeque<usize>,
-    /// What was started, by its first sector: no two of them overlap.
+    /// Started requests, by first sector. They never overlap.
     started: BTreeMap<u64, usize>,
-    /// The peer has them for good.
+    /// Requests whose data is durable on the peer.
     acked: Vec<usize>,
 }
 
@@ -74,8 +74,9 @@ impl Serving {
 }
 
 impl Volume {
-    /// Both bitmaps are known: the resync from this node begins, once the medium has the generation that the target gets. After a power
-    /// cut the target alone would know of it otherwise, and both would take their data for unrelated. Whether it has begun.
+    /// Starts the resync from this node after the bitmap exchange, once the target's new generation is on stable storage here.
+    /// Otherwise, after a power failure only the target would know that generation, and the nodes would consider their data
+    /// unrelated. Returns whether the resync has started.
     pub(super) fn begin_source(&mut self, env: &mut Env<'_, '_>) -> bool {
         let Some(uuid) = self.bitmaps.sync_uuid else {
             self.bitmaps.sync_uuid = Some(self.begin_as_source(env));
@@ -93,12 +94,12 @@ impl Volume {
         true
     }
 
-    /// Whether the peer asks for more than this node remembers.
+    /// Whether the peer has too many outstanding requests.
     pub(super) fn is_serving_enough(&self) -> bool {
         self.serving.count > SERVES_MAX
     }
 
-    /// The peer asks for blocks.
+    /// Handles a block request from the peer.
     pub fn serve(&mut self, env: &mut Env<'_, '_>, asked: BlockRequest, wants: Wants) {
         let range = sectors(asked.extent);
         if range.is_empty() || range.end > self.met.size_sectors() {
@@ -151,7 +152,7 @@ impl Volume {
         if self.others(env.cx.now) == Others::Nobody { IDLE_BYTES_MAX } else { USED_BYTES_MAX }
     }
 
-    /// Forgets what was wanted, and goes on with the next one.
+    /// Finishes a request and starts the next waiting ones.
     fn served(&mut self, env: &mut Env<'_, '_>, key: usize) {
         self.forget_serve(key);
         let bytes_max = self.served_bytes_max(env);
@@ -210,7 +211,7 @@ impl Volume {
             Wants::Newer(other) if digest(agreed.and_then(|a| a.csums)) == Some(other) => {
                 let seq = self.next_seq();
                 self.answer(env, MetaPacket::RsIsInSync(BlockAck { extent, id, seq }));
-                // No answer comes: the peer keeps its own bit until it has the block for good.
+                // No acknowledgement follows. The peer keeps its own bit until the block is durable there.
                 self.serving.acked.push(key);
                 return self.advance(env);
             }
@@ -229,7 +230,7 @@ impl Volume {
         self.send_with(env, DataPacket::RsDataReply(head), request.bufs);
     }
 
-    /// What the peer answers, if it was given that.
+    /// Finds the served request to which a reply belongs.
     fn find_served(&self, extent: Extent, is_it: impl Fn(&Serve) -> bool) -> Option<usize> {
         let key = *self.serving.started.get(&extent.sector().get())?;
         match self.works.get(key) {
@@ -238,7 +239,7 @@ impl Volume {
         }
     }
 
-    /// The peer has blocks of a resync for good.
+    /// Handles the acknowledgement that resync blocks are durable on the peer.
     pub fn resync_acked(&mut self, env: &mut Env<'_, '_>, ack: &BlockAck) {
         let is_it = |s: &Serve| s.id == ack.id && !matches!(s.wants, Wants::Digest);
         match self.find_served(ack.extent, is_it).filter(|key| !self.serving.acked.contains(key)) {
@@ -248,7 +249,7 @@ impl Volume {
         self.advance(env);
     }
 
-    /// The peer compared the digest of blocks.
+    /// Handles the result of the peer's digest comparison.
     pub fn take_result(&mut self, env: &mut Env<'_, '_>, result: &OvResult) {
         match self.find_served(result.extent, |s| matches!(s.wants, Wants::Digest)) {
             Some(key) => self.served(env, key),
@@ -258,7 +259,7 @@ impl Volume {
         self.advance(env);
     }
 
-    /// Clears the bits of what the peer has, once their pages are there.
+    /// Clears the bits of acknowledged blocks, once their pages are loaded.
     pub(super) fn clear_served(&mut self, env: &mut Env<'_, '_>) -> bool {
         let size = self.met.size_sectors();
         let mut moved = false;
@@ -272,7 +273,7 @@ impl Volume {
                 match bitmap.hold(pages.start + serve.held) {
                     Ok(_) => serve.held += 1,
                     Err(BitmapError::NoRoom) => break,
-                    // The disk fails, and with it everything that is served.
+                    // The disk is failing, which ends all served requests.
                     Err(_) => return moved,
                 }
             }
@@ -292,7 +293,7 @@ impl Volume {
         match self.out_of_sync() {
             Some(0) => self.end_resync(env),
             Some(_) if std::mem::take(&mut self.is_end_due) => {
-                // The peer does not know of all blocks: both bitmaps are compared again.
+                // The peer does not know of all blocks, so exchange the bitmaps again.
                 self.bitmaps.restart();
                 self.say_uuids(env);
                 self.change(env, State { connection: Conn::WFBitMapS, ..self.state });
@@ -302,7 +303,7 @@ impl Volume {
         true
     }
 
-    /// This node goes ahead: what is not on its way to the peer does not come.
+    /// Cancels the requests that have not started, because this node is going Ahead.
     pub(super) fn cancel_served(&mut self, env: &mut Env<'_, '_>) {
         self.serving.waiting.clear();
         let unread = |(key, work): (usize, &Work)| match work {
@@ -316,7 +317,7 @@ impl Volume {
         }
     }
 
-    /// The connection is gone.
+    /// Drops the peer's requests after a disconnect.
     pub(super) fn stop_serving(&mut self) {
         self.serving.waiting.clear();
         self.serving.acked.clear();
@@ -335,7 +336,7 @@ impl Volume {
     }
 }
 
-/// The pages of the bitmap that blocks have their bits in.
+/// The bitmap pages that contain an extent's bits.
 fn pages(extent: Extent) -> Range<u32> {
     let range = blocks(&sectors(extent));
     Bitmap::page_of(range.start)..Bitmap::page_of(range.end - 1) + 1

@@ -1,8 +1,9 @@
-//! How large the device is: as large as the smaller disk, or as much of it as an admin wants. It grows once both disks have, and both
-//! nodes are connected; what is new is copied then, unless it is known to be equal. It never gets smaller, unless nobody has data.
+//! The size of the device, which is that of the smaller disk unless an administrator limits it. The device grows once both disks
+//! have grown and the nodes are connected. The new space is then resynced, unless it is known to be identical. The device never
+//! shrinks, unless neither node has data.
 //!
-//! Where only one of both grew before the connection was lost, the other one follows when they meet again, and the resync that follows
-//! copies what is new.
+//! If only one node grew before the connection was lost, the other follows at the next handshake, and a resync copies the new
+//! space.
 
 use replicator_wire::packet::{QueueLimits, Sizes, SizesFlags};
 use replicator_wire::{ConnectionState as Conn, DataPacket, DiskState, Role, Sector, State};
@@ -12,29 +13,29 @@ use crate::api::{Attachment, Event, HangUp, Output};
 use crate::decide::Direction;
 use crate::generation::Rulebook;
 
-/// Sectors; 0: no disk, or nothing heard.
+/// The known sizes in sectors. 0 means diskless or not reported.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Known {
-    /// What this disk has room for.
+    /// The capacity of the local disk.
     capacity: u64,
-    /// The most that is used of both, as an admin of either node said; 0: all.
+    /// The size limit that an administrator set on either node, or 0 for none.
     limit: u64,
-    /// What the peer's disk has room for.
+    /// The capacity of the peer's disk.
     peer: u64,
     device: u64,
-    /// What devices with data have, here or there: no limit goes below.
+    /// The size of the existing data on either node. A limit never goes below it.
     data: u64,
-    /// What the peer was told of this disk, and of the limit.
+    /// The disk size and limit last reported to the peer.
     told: (u64, u64),
-    /// What is new counts as equal on both sides.
+    /// The new space is assumed to be identical on both nodes.
     is_clean: bool,
-    /// The peer said something that counts once both are connected and quiet.
+    /// The peer reported new sizes, which apply once the nodes are connected and not resyncing.
     is_news: bool,
-    /// One node had grown without the other one, this one or the peer: what is new is to be copied.
+    /// One node grew without the other, so the new space must be resynced.
     uneven: Option<Grown>,
 }
 
-/// Who grew alone.
+/// The node that grew alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Grown {
     This,
@@ -50,7 +51,7 @@ impl Known {
         *self = Known { capacity: self.capacity, limit: self.limit, device: self.device, ..Known::default() };
     }
 
-    /// A disk is there: how many sectors the device has for now.
+    /// Records an attached disk, and returns the device's size for now.
     pub fn attached(&mut self, attachment: &Attachment, limit: u64) -> u64 {
         (self.capacity, self.limit) = (attachment.data_sectors, limit);
         let agreed = attachment.superblock.size_sectors;
@@ -60,7 +61,8 @@ impl Known {
         self.device
     }
 
-    /// Whose data count where one node had grown alone, and nothing else differs: a primary's, or those of who grew.
+    /// The resync direction if one node grew alone and nothing else differs. The source is the primary, or else the node that
+    /// grew.
     pub fn who_grew(&mut self, own: Role, peer: Role) -> Option<Direction> {
         let grown = self.uneven.take()?;
         let is_source = match (own, peer) {
@@ -75,7 +77,7 @@ impl Known {
         if self.limit == 0 { sectors } else { sectors.min(self.limit.max(self.data)) }
     }
 
-    /// What this disk has for the device.
+    /// The local disk's usable size.
     fn own(&self) -> u64 {
         self.within_limit(self.capacity)
     }
@@ -86,7 +88,7 @@ impl Known {
     }
 }
 
-/// The smaller one, where 0 is no limit.
+/// The smaller of two limits. 0 means no limit.
 fn less(a: u64, b: u64) -> u64 {
     if a == 0 || b == 0 { a.max(b) } else { a.min(b) }
 }
@@ -96,7 +98,7 @@ fn is_plinth(env: &Env<'_, '_>) -> bool {
 }
 
 impl Volume {
-    /// Whether both nodes agreed on a size before.
+    /// Whether the nodes have agreed on a size before.
     fn has_size(&self) -> bool {
         self.disk.as_ref().is_some_and(|d| d.superblock.size_sectors > 0)
     }
@@ -138,9 +140,9 @@ impl Volume {
         self.send(env, DataPacket::Sizes(sizes));
     }
 
-    /// What this disk has grown by since both met. Whether there was something to say.
+    /// Reports growth of the local disk since the handshake. Returns whether it sent anything.
     pub(super) fn advance_size(&mut self, env: &mut Env<'_, '_>) -> bool {
-        // What is new comes from the primary, which is none while it asks its peer whether it may be that again.
+        // The new space is copied from the primary, so wait while a returning primary is still consulting its peer.
         if self.state.connection != Conn::Connected || self.is_returning() {
             return false;
         }
@@ -167,12 +169,12 @@ impl Volume {
         let peer_device = if is_plinth(env) { sizes.current.get() } else { 0 };
         let has_data = self.has_whole_data();
         let known = &mut self.met.sizes;
-        // One that has not grown yet says no more than it has, and follows whoever has data.
+        // A peer that has not grown yet reports only its current size, and will follow the node that has data.
         let follows = meets && has_data && peer_device > 0 && peer_device < known.device;
         known.peer = if follows { known.device } else { sizes.disk.get() };
         known.data = known.data.max(peer_device);
         known.is_clean |= sizes.flags.has(SizesFlags::NO_RESYNC);
-        // While both are connected, the last word counts; at first, the smaller one.
+        // During the handshake, the smaller limit applies. Once connected, the latest one does.
         let (limit, said) = (known.limit, sizes.user.get());
         known.limit = if meets { less(limit, said) } else { said };
         let known = *known;
@@ -180,7 +182,7 @@ impl Volume {
             self.config.size_sectors = known.limit;
             self.tell(env, Event::Limited { sectors: known.limit });
         }
-        // Without a disk, the device is what the peer's is.
+        // A diskless node takes the size of the peer's device.
         let current = Some(sizes.current.get()).filter(|current| *current > 0 && self.disk.is_none());
         let Some(sectors) = current.or_else(|| known.both()) else { return };
         if sectors < known.device && self.state.disk >= DiskState::Outdated && self.has_size() {
@@ -194,7 +196,7 @@ impl Volume {
             return;
         }
         if sectors < known.device || sectors != known.device && !self.has_size() {
-            // A disk without whole data loses nothing.
+            // A disk without consistent data loses nothing.
             self.set_size(sectors);
         } else if meets && peer_device > 0 {
             self.follow_growth(env, peer_device);
@@ -203,7 +205,7 @@ impl Volume {
         self.advance(env);
     }
 
-    /// Where only one of both grew.
+    /// Handles the case in which only one node has grown.
     fn follow_growth(&mut self, env: &mut Env<'_, '_>, peer_device: u64) {
         let (device, has) = (self.met.sizes.device, self.met.sizes.own());
         if peer_device == device || !self.has_whole_data() {
@@ -230,7 +232,8 @@ impl Volume {
         }
     }
 
-    /// Both disks have more than the device. Who has none follows the peer's device, not its disk.
+    /// Grows the device if both disks are larger than it. A diskless node follows the peer's device size instead of its disk
+    /// size.
     fn grow(&mut self, env: &mut Env<'_, '_>) {
         if self.disk.is_none() {
             return;
@@ -247,7 +250,7 @@ impl Volume {
         }
         self.mark(known.device / BLOCK_SECTORS..sectors.div_ceil(BLOCK_SECTORS));
         if self.state.disk.min(self.state.peer_disk) < DiskState::Inconsistent {
-            // A disk that is still coming gets these blocks with all others that it missed.
+            // A disk that is attached later gets these blocks along with all others that it missed.
             return;
         }
         let decides = env.line.as_ref().is_some_and(|line| line.agreed.decides);
@@ -258,15 +261,15 @@ impl Volume {
         self.change(env, State { connection, ..self.state });
     }
 
-    /// An admin says how much of the disks is used. The peer hears of it once both are quiet.
+    /// Applies an administrator's size limit. The peer is notified once no resync is running.
     pub(super) fn limit_size(&mut self, env: &mut Env<'_, '_>) {
-        // The peer looks at its disk again, which may have grown since it was told last.
+        // The peer then rechecks its disk, which may have grown since the last report.
         (self.met.sizes.limit, self.met.sizes.told) = (self.config.size_sectors, (0, 0));
         self.answer_admin(env, Ok(()));
         self.advance(env);
     }
 
-    /// Uses what this disk has grown by without the peer, which follows once it is back.
+    /// Grows into the local disk's new space without the peer, which follows when it reconnects.
     pub(super) fn grow_alone(&mut self, env: &mut Env<'_, '_>) {
         let (device, sectors) = (self.met.sizes.device, self.met.sizes.own());
         if self.state.connection >= Conn::Connected || !self.has_whole_data() || sectors <= device {
@@ -280,7 +283,7 @@ impl Volume {
         self.advance(env);
     }
 
-    /// What is new on this disk and on the peer's is equal, as an admin knows.
+    /// Records an administrator's assertion that the new space is identical on both disks.
     pub(super) fn growth_is_clean(&mut self) {
         self.met.sizes.is_clean = true;
     }

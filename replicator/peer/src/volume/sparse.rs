@@ -1,4 +1,4 @@
-//! What a resync copies has the holes of its source, block by block: a sparse volume is no fatter on the target.
+//! Preserves the source's holes during a resync, block by block, so that a sparse volume takes no more space on the target.
 
 use std::ops::Range;
 
@@ -7,7 +7,7 @@ use block::{Bufs, Op, Pool, Request};
 use super::BLOCK_BYTES;
 use crate::bytes;
 
-/// The requests that bring `data` to a disk from byte `start` on.
+/// The requests that write `data` to a disk at the offset `start`.
 pub(super) fn requests(pool: &Pool, start: u64, data: Bufs) -> Vec<Request> {
     let runs = runs(&data);
     if let [(_, false)] = &runs[..] {
@@ -23,12 +23,12 @@ pub(super) fn requests(pool: &Pool, start: u64, data: Bufs) -> Vec<Request> {
     runs.iter().map(request).collect()
 }
 
-/// Makes a hole.
+/// A request that punches a hole.
 pub(super) fn hole(at: u64, len: u64) -> Request {
     Request::new(Op::WriteZeroes { unmap: true }, at, len)
 }
 
-/// Bytes that lie together, and whether all of their blocks are zeros.
+/// Splits the data into runs, each with a flag for whether all its blocks are zero.
 fn runs(data: &Bufs) -> Vec<(Range<u64>, bool)> {
     let mut runs: Vec<(Range<u64>, bool)> = Vec::new();
     let (mut at, mut block_is_zero) = (0, true);

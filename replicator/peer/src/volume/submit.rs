@@ -1,4 +1,4 @@
-//! Requests of this node's users: what each of them is, and those that are too long for one packet.
+//! Dispatches local application requests, and splits those that are too large for one packet.
 
 use block::{IoError, IoErrorKind, Op, Request, check};
 use replicator_wire::{BlockId, Features};
@@ -7,12 +7,12 @@ use super::{Env, Volume, Work};
 use crate::api::Output;
 use crate::bytes;
 
-/// Bytes of data that one packet carries at most.
+/// Maximum payload of one packet.
 const PART_BYTES: u64 = 1 << 20;
-/// Parts of one request that are under way.
+/// Maximum number of parts of one request in flight.
 const PARTS_MAX: u32 = 16;
 
-/// A write that is too long for one packet.
+/// A write that is too large for one packet.
 #[derive(Debug)]
 pub(super) struct Whole {
     request: Request,
@@ -35,14 +35,14 @@ pub(super) fn of_id(id: BlockId) -> (u32, usize) {
     ((id.to_u64() >> 32) as u32, (id.to_u64() & u64::from(u32::MAX)) as usize)
 }
 
-/// Bytes of data that one packet to this peer may carry, or ask for: old versions take less.
+/// The most data that one packet to this peer may carry or request. Old protocol versions allow less.
 pub(super) fn packet_bytes(env: &Env<'_, '_>) -> u64 {
     let agreed = env.line.as_ref().map(|line| line.agreed.dialect.request_bytes_max());
     agreed.map_or(PART_BYTES, |most| PART_BYTES.min(most.into()))
 }
 
 impl Volume {
-    /// Takes a user's request; it comes back by [`Output::Finish`].
+    /// Submits an application request. It completes through [`Output::Finish`].
     pub fn submit(&mut self, env: &mut Env<'_, '_>, request: Request) {
         if let Err(error) = self.admit(&request) {
             return finish(env, request, Err(error));
@@ -58,7 +58,8 @@ impl Volume {
         self.advance(env);
     }
 
-    /// Checks a user's request. As in DRBD, a secondary cannot be read: the primary may have replaced its data without it.
+    /// Checks an application request. As in DRBD, a secondary cannot be read, because the primary may have changed the data
+    /// without it.
     fn admit(&self, request: &Request) -> Result<(), IoError> {
         let features = self.features();
         check(request, &self.geometry(), features)?;
@@ -83,12 +84,12 @@ impl Volume {
         }
     }
 
-    /// Requests wait no more.
+    /// Resumes the requests that were suspended.
     pub(super) fn thaw(&mut self, env: &mut Env<'_, '_>) {
         while !self.is_frozen()
             && let Some(request) = self.frozen.pop_front()
         {
-            // Meanwhile it may have become secondary, or smaller.
+            // The device may have become secondary or smaller in the meantime.
             match self.admit(&request) {
                 Ok(()) => self.start(env, request),
                 Err(error) => finish(env, request, Err(error)),
@@ -101,7 +102,7 @@ impl Volume {
         }
     }
 
-    /// Goes on with what waited, wherever it stood.
+    /// Resumes a waiting operation at the stage that it had reached.
     pub(super) fn go_on(&mut self, env: &mut Env<'_, '_>, key: usize) {
         match self.works.get(key) {
             Some(Work::Write(write)) if !write.has_begun() => self.begin_write(env, key),
@@ -126,7 +127,7 @@ impl Volume {
         }
     }
 
-    /// A part of a long request is done.
+    /// Completes one part of a large request.
     pub(super) fn part_done(&mut self, env: &mut Env<'_, '_>, key: usize, result: Result<(), IoError>) {
         if let Some(Work::Whole(whole)) = self.works.get_mut(key) {
             whole.open -= 1;
@@ -160,7 +161,7 @@ impl Volume {
     }
 
     fn map(&mut self, env: &mut Env<'_, '_>, mut request: Request) {
-        // Where data are is the business of each disk.
+        // Report everything as mapped, because allocation is specific to each disk.
         let (offset, len) = (request.offset, request.len);
         request.extents = vec![block::Extent { offset, len, state: block::ExtentState::Mapped }];
         finish(env, request, Ok(()));

@@ -1,7 +1,7 @@
-//! What was answered, and may still be lost with the power of one side: its extents stay in the activity log.
+//! Unflushed writes. A completed write can still be lost if one node loses power, so its extents stay in the activity log.
 //!
-//! This node's disk has it for good after a flush, the peer's once the epoch's barrier was answered. A flush is made when one is asked
-//! for, when writes wait for room in the log, and when this list is long.
+//! A write is durable on the local disk after a flush, and on the peer's once its epoch's barrier is acknowledged. The disk is
+//! flushed on request, when writes are waiting for activity log slots, and when this list grows long.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,55 +12,55 @@ use super::{Env, Volume, Work};
 use crate::epochs::Epoch;
 use crate::line::Line;
 
-/// Writes that are remembered; then there is a flush.
+/// The number of unflushed writes that triggers a flush.
 const TRAIL_MAX: usize = 4096;
 
 #[derive(Debug)]
 struct Left {
     blocks: Range<u64>,
-    /// The peer may lose it until this epoch is durable there.
+    /// The peer may lose the write until this epoch is durable there.
     epoch: Option<Epoch>,
-    /// Its place in the order of answers.
+    /// The write's position in the order of completion.
     number: u64,
 }
 
-/// See the module.
+/// The completed writes that are not yet durable on both nodes.
 #[derive(Debug, Default)]
 pub(super) struct Trail {
     left: VecDeque<Left>,
-    /// Writes that were answered, and how many of them this node's disk has for good.
+    /// The number of completed writes. `durable` counts those that are durable on the local disk.
     answered: u64,
     durable: u64,
     is_flushing: bool,
-    /// Somebody waits for the whole list to end.
+    /// Something is waiting for the whole list to drain.
     is_wanted: bool,
 }
 
-/// A flush of the volume's own.
+/// An internal flush.
 #[derive(Debug)]
 pub(super) struct Settle {
     covers: u64,
 }
 
 impl Trail {
-    /// What a flush that begins now covers.
+    /// The number of completed writes that a flush starting now would cover.
     pub(super) fn covers(&self) -> u64 {
         self.answered
     }
 
-    /// Whether nothing is left of the first answers.
+    /// Whether the first `answers` completed writes have all left the list.
     pub(super) fn is_over(&self, answers: u64) -> bool {
         self.left.front().is_none_or(|left| left.number > answers)
     }
 
-    /// A flush that covered so many answers is over.
+    /// Records a finished flush that covered this many completed writes.
     pub(super) fn flushed(&mut self, covers: u64) {
         self.durable = self.durable.max(covers);
     }
 }
 
 impl Volume {
-    /// A write was answered.
+    /// Adds a completed write to the list.
     pub(super) fn leave_trail(&mut self, blocks: Range<u64>, epoch: Option<Epoch>) {
         let Some(disk) = &self.disk else { return };
         self.trail.answered += 1;
@@ -71,12 +71,12 @@ impl Volume {
         self.trail.left.push_back(Left { blocks, epoch, number });
     }
 
-    /// Whatever the log has can leave it as soon as that may be.
+    /// Requests that all writes leave the list as soon as possible.
     pub(super) fn clear_trail(&mut self) {
         self.trail.is_wanted = true;
     }
 
-    /// Ends what is durable, and flushes where somebody waits. Whether anything moved.
+    /// Removes durable writes, and flushes if something is waiting. Returns whether there was progress.
     pub(super) fn advance_trail(&mut self, env: &mut Env<'_, '_>) -> bool {
         let mut moved = false;
         while let Some(first) = self.trail.left.front() {
@@ -112,28 +112,28 @@ impl Volume {
         }
     }
 
-    /// The peer is lost, and may have lost what was not durable there. Whether there is such a write.
+    /// Marks the writes that were not durable on the lost peer as out of sync. Returns whether there were any.
     pub(super) fn doubt_trail(&mut self, line: &Line) -> bool {
         let Some(disk) = &mut self.disk else { return false };
         let mut doubted = false;
         for left in &mut self.trail.left {
             let Some(epoch) = left.epoch.take() else { continue };
             if !line.sent.is_durable(epoch) {
-                // The log has the extent still, so that the page is there.
+                // The page is in memory, because the activity log still has the extent.
                 doubted |= disk.metadata.set(left.blocks.clone()).is_ok();
             }
         }
         doubted
     }
 
-    /// The disk has everything for good, and goes.
+    /// Releases all extents, because the disk has been flushed and is being detached.
     pub(super) fn end_trail(&mut self) {
         if let Some(disk) = &mut self.disk {
             self.trail.left.drain(..).for_each(|left| disk.metadata.end(&left.blocks));
         }
     }
 
-    /// The disk is gone, and its log with it.
+    /// Drops the list, because the disk and its activity log are gone.
     pub(super) fn forget_trail(&mut self) {
         self.trail = Trail::default();
     }

@@ -1,12 +1,12 @@
-//! Online verify: blocks of both disks are compared by their digests while the device is in use.
+//! Online verify: compares the blocks of both disks by their digests while the device is in use.
 //!
 //! ```text
 //!   this node began it:  asked ─▶ digest ─▶ read ─▶ compared ─▶ OV_RESULT
 //!   the peer did:                  read ─▶ OV_REPLY ─────────▶ range given back
 //! ```
 //!
-//! From the read on the other side until the answer nobody writes to these blocks: what differs does not only differ for now. Long
-//! pieces are compared first, and the blocks of a piece that differs one by one.
+//! Writes to these blocks wait from the read on the other node until the result, so a reported difference is never transient.
+//! Large pieces are compared first. If a piece differs, its blocks are compared individually.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -25,26 +25,26 @@ use crate::bytes;
 use crate::generation::Rulebook;
 use crate::ranges::{Token, Use};
 
-/// Blocks of a piece.
+/// Blocks per piece.
 const PIECE_BLOCKS: u64 = 32;
 
-/// See the module.
+/// The state of a running verify.
 #[derive(Debug, Default)]
 pub(super) struct Verify {
-    /// What is still to be compared; on the other side: what the peer did not ask for yet.
+    /// The blocks that remain to be compared. On the serving node, those that the peer has not requested yet.
     rest: Range<u64>,
-    /// Pieces that differ somewhere.
+    /// Pieces that contain a difference.
     pieces: VecDeque<Range<u64>>,
     open: u64,
-    /// Those of them that the peer has read, and this node not yet.
+    /// How many of the `open` blocks the peer has read and this node has not.
     here: u64,
     pub(super) window: Window,
-    /// Blocks that differ, and the last ones of them that lie side by side.
+    /// The number of differing blocks. `run` is the latest contiguous range of them.
     differing: u64,
     run: Range<u64>,
-    /// The blocks between the first and the last one that are compared.
+    /// The range from the first to the last compared block.
     span: Range<u64>,
-    /// The peer has compared everything; its last answers may still be on their way.
+    /// The peer has compared everything. Its last results may still be in flight.
     peer_is_done: bool,
 }
 
@@ -52,7 +52,7 @@ pub(super) struct Verify {
 enum Stage {
     Waits,
     Asked,
-    /// The peer's digest is here; something that the peer wrote before goes first.
+    /// The peer's digest has arrived. Earlier peer writes to these blocks must complete first.
     Answered(Digest),
 }
 
@@ -64,29 +64,29 @@ pub(super) struct Check {
     sectors: Range<u64>,
     stage: Stage,
     asked: Mono,
-    /// The disk is reading them.
+    /// The disk is reading the blocks.
     is_out: bool,
     /// False once the connection is gone.
     is_wanted: bool,
 }
 
 impl Volume {
-    /// Blocks that are still to be compared.
+    /// The number of blocks that remain to be compared.
     pub fn unverified(&self) -> Option<u64> {
         self.verify.as_ref().map(|verify| verify.rest.end - verify.rest.start + verify.open)
     }
 
-    /// Both nodes agreed to compare their disks.
+    /// Starts a verify that both nodes have agreed on.
     pub(super) fn begin_verify(&mut self, range: Range<u64>, by_peer: bool) {
         let end = self.met.size_sectors().div_ceil(BLOCK_SECTORS);
         let range = range.start.min(end)..if range.end == 0 { end } else { range.end.min(end) };
         let rest = range.start..range.end.max(range.start);
-        // Of what the peer compares, its questions tell.
+        // If the peer drives the verify, the span is learned from its requests.
         let span = if by_peer { end..0 } else { rest.clone() };
         self.verify = Some(Verify { rest, span, ..Verify::default() });
     }
 
-    /// The peer asked for a digest: how far it is.
+    /// Tracks the peer's progress from its digest requests.
     pub(super) fn verify_reached(&mut self, sectors: &Range<u64>) {
         if let Some(verify) = &mut self.verify {
             let blocks = sectors.start / BLOCK_SECTORS..sectors.end.div_ceil(BLOCK_SECTORS);
@@ -95,7 +95,7 @@ impl Volume {
         }
     }
 
-    /// Compares more, and ends what is done. Whether anything moved.
+    /// Starts more comparisons and finishes completed ones. Returns whether there was progress.
     pub(super) fn advance_verify(&mut self, env: &mut Env<'_, '_>) -> bool {
         if self.state.connection == Conn::VerifyT {
             let is_over = self.serving.is_empty() && self.verify.as_ref().is_some_and(|v| v.peer_is_done);
@@ -109,7 +109,7 @@ impl Volume {
             return false;
         }
         let mut moved = false;
-        // DRBD counts the answers, and takes each for a block.
+        // DRBD counts each result as one block.
         let drbd = env.line.as_ref().is_some_and(|line| line.agreed.policies.rules == Rulebook::Drbd);
         let piece = if drbd { 1 } else { PIECE_BLOCKS };
         while let Some(blocks) = self.next_check(env.cx.now, piece) {
@@ -141,11 +141,11 @@ impl Volume {
         moved || is_over
     }
 
-    /// The next blocks to compare, at most so many.
+    /// The next blocks to compare, at most `piece` of them.
     fn next_check(&mut self, now: Mono, piece: u64) -> Option<Range<u64>> {
         let others = self.others(now);
         let verify = self.verify.as_mut()?;
-        // While this node reads, the peer has the next ones.
+        // Pipeline: the peer works on the next blocks while this node reads.
         let open = if others == Others::Nobody { verify.open - verify.here } else { verify.open };
         if verify.here * BLOCK_BYTES >= self.config.resync_window_bytes {
             return None;
@@ -181,7 +181,7 @@ impl Volume {
         }
     }
 
-    /// The peer's digest of blocks.
+    /// Handles the peer's digest of some blocks.
     pub fn take_digest(&mut self, env: &mut Env<'_, '_>, asked: BlockRequest, digest: &Bufs) {
         let digest = digest.first().and_then(|bytes| Digest::new(bytes));
         let key = self.asked_for.get(&asked.extent.sector().get()).copied().unwrap_or(usize::MAX);
@@ -205,7 +205,7 @@ impl Volume {
         self.advance(env);
     }
 
-    /// The peer cannot read blocks of a verify: they count as different. Whether there is one.
+    /// Counts verify blocks that the peer cannot read as differing. Returns whether `at` belongs to a verify.
     pub(super) fn cannot_compare(&mut self, env: &mut Env<'_, '_>, at: Extent) -> bool {
         let Some(&key) = self.asked_for.get(&at.sector().get()) else { return false };
         if !matches!(self.works.get(key), Some(Work::Check(c)) if c.sectors == sectors(at)) {
@@ -221,7 +221,7 @@ impl Volume {
         true
     }
 
-    /// Reads what the peer has answered for.
+    /// Reads the blocks for which the peer has sent a digest.
     fn read_answered(&mut self, env: &mut Env<'_, '_>) -> bool {
         let answered = std::mem::take(&mut self.answered);
         let before = answered.len();
@@ -274,7 +274,7 @@ impl Volume {
         let equal = bytes::digest(algorithm, &request.bufs) == digest;
         let mut told = equal;
         if !equal && count > 1 {
-            // The answer only ends the request: which blocks differ is said one by one.
+            // This result only ends the request. The differing blocks are reported individually later.
             told = true;
             if let Some(verify) = &mut self.verify {
                 verify.pieces.push_back(check.blocks);
@@ -286,7 +286,7 @@ impl Volume {
         self.answer(env, MetaPacket::OvResult(OvResult { extent, equal: told, seq }));
     }
 
-    /// Blocks were compared, by either side.
+    /// Records the result of a comparison by either node.
     pub(super) fn compared(&mut self, env: &mut Env<'_, '_>, blocks: Range<u64>, equal: bool) {
         if equal {
             return;
@@ -310,7 +310,7 @@ impl Volume {
         }
     }
 
-    /// Everything was compared, on whichever side.
+    /// Ends a completed verify, on either node.
     pub(super) fn end_verify(&mut self, env: &mut Env<'_, '_>) {
         let Some(verify) = self.verify.take() else { return };
         self.tell_run(env, &verify.run);
@@ -320,7 +320,7 @@ impl Volume {
         self.tell(env, Event::VerifyEnds { differing: verify.differing });
     }
 
-    /// The peer says that it is done.
+    /// Handles a peer state that ends the verify. Returns whether it is one.
     pub(super) fn peer_ended_verify(&mut self, peer: &State) -> bool {
         let is_over = self.state.connection == Conn::VerifyT
             && peer.connection == Conn::Connected
@@ -331,7 +331,7 @@ impl Volume {
         is_over
     }
 
-    /// The connection is gone, and with it what was not compared.
+    /// Aborts the verify after a disconnect.
     pub(super) fn stop_verify(&mut self, env: &mut Env<'_, '_>) {
         self.answered.clear();
         let keys: Vec<usize> = self.works.iter().map(|(key, _)| key).collect();
@@ -355,7 +355,7 @@ impl Volume {
     }
 }
 
-/// What is compared of `sectors`.
+/// The blocks to compare for `sectors`.
 pub(super) fn whole(sectors: Range<u64>) -> Range<u64> {
     sectors.start / BLOCK_SECTORS..sectors.end.div_ceil(BLOCK_SECTORS)
 }

@@ -1,4 +1,4 @@
-//! Writes of this node's users: each goes to this node's disk and to the peer, and is answered once both have it.
+//! Local application writes. Each goes to the local disk and to the peer, and completes once both have it.
 
 use std::ops::Range;
 
@@ -17,42 +17,43 @@ use crate::epochs::Epoch;
 use crate::generation::Rulebook;
 use crate::ranges::{Token, Use};
 
-/// How one of both sides does with a write.
+/// The status of a write on the local disk or on the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Side {
-    /// It has no part in it.
+    /// This side is not involved.
     Out,
     Open,
     Done,
     Failed,
-    /// The peer was lost before it answered.
+    /// The peer was lost before it acknowledged the write.
     Lost,
 }
 
-/// What became of a write that met one of the peer's, which was preferred.
+/// The outcome for a write that lost a conflict with a peer write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Met {
-    /// It is to be written again.
+    /// The write must be retried.
     again: bool,
-    /// The peer's write comes before this.
+    /// The peer's write precedes this sequence number.
     seq: Seq,
 }
 
 /// A write, or a part of one.
 #[derive(Debug)]
 pub(super) struct Write {
-    /// None while the disk has it.
+    /// `None` while the request is at the disk.
     request: Option<Request>,
     op: Op,
     sectors: Range<u64>,
-    /// The request that it is a part of.
+    /// The larger request that this write is part of.
     whole: Option<usize>,
     serial: u32,
     disk: Side,
     peer: Side,
     epoch: Option<Epoch>,
     met: Option<Met>,
-    /// The peer was lost, and its users may have written something newer since. Whether it had answered.
+    /// Set if the peer was lost and its applications may have written newer data since. The value is whether the peer had
+    /// acknowledged the write.
     is_past: Option<bool>,
     in_log: bool,
 }
@@ -62,7 +63,7 @@ impl Write {
         self.request
     }
 
-    /// Of a larger request.
+    /// Whether this is part of a larger request.
     pub(super) fn is_part(&self) -> bool {
         self.whole.is_some()
     }
@@ -71,7 +72,7 @@ impl Write {
         self.peer == Side::Open
     }
 
-    /// The disk has it, and has not answered.
+    /// Whether the write is at the local disk and has not completed.
     pub(super) fn is_on_its_way(&self) -> bool {
         self.disk == Side::Open
     }
@@ -80,27 +81,28 @@ impl Write {
         self.disk != Side::Out || self.peer != Side::Out
     }
 
-    /// The blocks, where the peer has its part in this.
+    /// The write's blocks, if it was sent to the peer.
     pub(super) fn blocks_there(&self) -> Option<Range<u64>> {
         (self.in_log && matches!(self.peer, Side::Open | Side::Done)).then(|| blocks(&self.sectors))
     }
 
-    /// The peer was lost before anybody knew whether it has this.
+    /// Whether the peer was lost before it was known to have the write.
     pub(super) fn is_lost(&self) -> bool {
         self.peer == Side::Lost
     }
 
-    /// The peer is lost. The blocks that it may not have, if it had a part in this; `has_users`: they may have seen it already.
+    /// Records the loss of the peer. If the write was sent to it, returns the blocks that it may lack. `has_users` means that the
+    /// peer's applications may have seen the write already.
     pub(super) fn lose_peer(&mut self, has_users: bool) -> Option<Range<u64>> {
         if self.peer == Side::Out {
             return None;
         }
-        // What the peer gave back is not there.
+        // A write that the peer rejected is not on its disk.
         let may_be_there = has_users && !self.met.is_some_and(|met| met.again);
         if self.peer != Side::Lost {
             self.is_past = may_be_there.then_some(self.peer == Side::Done);
         }
-        // By protocol A and B: what it answered is not written.
+        // Under protocols A and B, even a completed write may not be on the peer's disk.
         (self.peer, self.epoch, self.met) = (Side::Lost, None, None);
         self.in_log.then(|| blocks(&self.sectors))
     }
@@ -128,7 +130,7 @@ impl Volume {
         self.begin_write(env, key);
     }
 
-    /// Begins a write, or goes on after it waited for a generation.
+    /// Starts a write, or resumes it after it waited for a new generation.
     pub(super) fn begin_write(&mut self, env: &mut Env<'_, '_>, key: usize) {
         if self.is_frozen() {
             return self.stalled.push(key);
@@ -167,7 +169,7 @@ impl Volume {
         }
     }
 
-    /// The log is gone with its disk, and the next one knows nothing of these writes.
+    /// Detaches all writes from the activity log, which is gone with its disk. The next log does not know them.
     pub(super) fn leave_log(&mut self) {
         for (_, work) in &mut self.works {
             if let Work::Write(write) = work {
@@ -176,7 +178,7 @@ impl Volume {
         }
     }
 
-    /// Whether the peer has not answered a write that it got.
+    /// Whether a write was sent to the peer and has not been acknowledged.
     pub(super) fn is_unanswered(&self, key: usize) -> bool {
         matches!(self.works.get(key), Some(Work::Write(write)) if write.peer == Side::Open)
     }
@@ -185,7 +187,7 @@ impl Volume {
         self.log_waiters > 0
     }
 
-    /// Goes on with writes that the log has now. Whether there were any.
+    /// Resumes the writes whose extents are now in the activity log. Returns whether there were any.
     pub(super) fn take_granted(&mut self, env: &mut Env<'_, '_>) -> bool {
         let mut moved = false;
         while let Some(granted) = self.disk.as_mut().and_then(|d| d.metadata.next_granted()) {
@@ -207,13 +209,13 @@ impl Volume {
         moved
     }
 
-    /// The log ended with its disk: what waited for it goes on without one.
+    /// Resumes the writes that were waiting for the activity log of a failed disk, without a log.
     pub(super) fn log_failed(&mut self, env: &mut Env<'_, '_>) {
         self.forget_trail();
         while self.take_granted(env) {}
     }
 
-    /// A write whose turn it is goes to both sides.
+    /// Submits a write that holds its range to the local disk and the peer.
     pub(super) fn send_write(&mut self, env: &mut Env<'_, '_>, key: usize) {
         let (frozen, waits) = (self.is_frozen(), self.has_to_wait(env) && !self.mirrors());
         let Some(Work::Write(write)) = self.works.get_mut(key) else { return };
@@ -223,11 +225,11 @@ impl Volume {
             return self.leave_place(key);
         }
         if frozen || waits {
-            // It has its place in the log, and comes again.
+            // The write keeps its activity log extents and is retried later.
             self.step_back(key, &sectors);
             return if frozen { self.stalled.push(key) } else { self.unsent.push_back(key) };
         }
-        // The peer may have gone since it began.
+        // The peer may have been lost since the write started.
         self.expect_generation();
         if !self.has_own_generation(env) {
             self.step_back(key, &sectors);
@@ -235,7 +237,7 @@ impl Volume {
         }
         let Some(Work::Write(write)) = self.works.get_mut(key) else { return };
         if !write.in_log && self.has_disk() {
-            // This node had no disk when it began, or another one.
+            // When the write started, this node had no disk or a different one.
             self.step_back(key, &sectors);
             return self.begin_write(env, key);
         }
@@ -243,7 +245,7 @@ impl Volume {
         let Some(Work::Write(write)) = self.works.get_mut(key) else { return };
         let Some(request) = write.request.take() else { return };
         if matches!(write.op, Op::Write { .. }) && request.bufs.is_empty() {
-            // The disk was let go of, and has the data.
+            // The abandoned disk still holds the write's buffers.
             (write.request, write.disk) = (Some(request), Side::Failed);
             return self.finish_write(env, key);
         }
@@ -252,7 +254,7 @@ impl Volume {
         let mirrors = self.mirrors() && env.line.is_some();
         let peer_is_whole = mirrors && self.state.peer_disk == DiskState::UpToDate;
         if self.state.disk != DiskState::UpToDate && !peer_is_whole {
-            // A disk that is still to get its data would lose this again.
+            // A disk that is still waiting for its resync would lose this write again.
             if let Some(Work::Write(write)) = self.works.get_mut(key) {
                 (write.request, write.disk) = (Some(request), Side::Failed);
             }
@@ -276,7 +278,8 @@ impl Volume {
         }
     }
 
-    /// A write gives its range back, and begins anew later, whatever became of it before: without a range it may not go anywhere.
+    /// Releases a write's range so that it restarts later, whatever its earlier progress. Without a range lock it must not go to
+    /// either side.
     fn step_back(&mut self, key: usize, sectors: &Range<u64>) {
         if let Some(Work::Write(write)) = self.works.get_mut(key) {
             if write.has_begun() {
@@ -287,7 +290,7 @@ impl Volume {
         self.give_back(key, sectors);
     }
 
-    /// A write that waits for an older one has no place in the log: that one may need it.
+    /// Releases the activity log extents of a write that waits for an older one, which may need them.
     fn leave_place(&mut self, key: usize) {
         let Some(Work::Write(write)) = self.works.get_mut(key) else { return };
         if std::mem::take(&mut write.in_log)
@@ -338,7 +341,7 @@ impl Volume {
         (side, Some(epoch))
     }
 
-    /// A write that the peer does not get now: from here on its blocks may differ.
+    /// Marks the blocks of a write that the peer does not receive now as out of sync.
     fn write_alone(&mut self, env: &mut Env<'_, '_>, sectors: &Range<u64>) {
         if !self.has_disk() {
             return;
@@ -347,7 +350,7 @@ impl Volume {
         if set.is_some_and(|result| result.is_err()) {
             self.fail_disk(env);
         }
-        // The peer has this node's bitmap already, or is getting it.
+        // The peer has already received this node's bitmap, or is receiving it.
         if matches!(self.state.connection, Conn::WFBitMapS | Conn::Ahead)
             && let Some(extent) = extent(sectors)
         {
@@ -372,7 +375,7 @@ impl Volume {
         self.try_finish(env, key);
     }
 
-    /// Finds the write that an answer is for.
+    /// Finds the write to which an acknowledgement belongs.
     fn answered_write(&mut self, ack: &BlockAck) -> Option<(usize, &mut Write)> {
         let (serial, key) = of_id(ack.id);
         let Some(Work::Write(write)) = self.works.get_mut(key) else { return None };
@@ -381,7 +384,7 @@ impl Volume {
         asked.then_some((key, write))
     }
 
-    /// The peer has a write, or could not make it.
+    /// Handles the peer's positive or negative acknowledgement of a write.
     pub fn write_acked(&mut self, env: &mut Env<'_, '_>, ack: &BlockAck, ok: bool) {
         let Some((key, write)) = self.answered_write(ack) else {
             return self.break_off(env, format!("an answer to no write: {ack:?}"));
@@ -389,13 +392,13 @@ impl Volume {
         write.peer = if ok { Side::Done } else { Side::Failed };
         let blocks = blocks(&write.sectors);
         if !ok && let Some(disk) = &mut self.disk {
-            // Its page is there: the log has the extent.
+            // Cannot fail: the page is in memory, because the activity log has the extent.
             let _ = disk.metadata.set(blocks);
         }
         self.try_finish(env, key);
     }
 
-    /// The peer preferred a write of its own to the same blocks.
+    /// Handles the reply that the peer preferred its own write to the same blocks.
     pub fn write_yields(&mut self, env: &mut Env<'_, '_>, ack: &BlockAck, again: bool) {
         let Some((key, write)) = self.answered_write(ack) else {
             return self.break_off(env, format!("an answer to no write: {ack:?}"));
@@ -408,14 +411,14 @@ impl Volume {
         self.try_finish(env, key);
     }
 
-    /// Looks again at writes that made way.
+    /// Rechecks the writes that have yielded.
     pub(super) fn look_at_yielding(&mut self, env: &mut Env<'_, '_>) {
         for key in std::mem::take(&mut self.yielding) {
             self.try_finish(env, key);
         }
     }
 
-    /// Whether the peer's write, for which this one made way, is done here.
+    /// Whether the peer write to which this one yielded has completed locally.
     fn has_made_way(&self, write: &Write, met: Met) -> bool {
         let is_it = |work: &Work| matches!(work, Work::PeerWrite(peers) if peers.overlaps(&write.sectors));
         self.seen.has_all_before(met.seq) && !self.works.iter().any(|(_, work)| is_it(work))
@@ -426,12 +429,12 @@ impl Volume {
         if write.disk == Side::Open || write.peer == Side::Open {
             return;
         }
-        // With a peer that has no disk any more there is but one order, that of this disk.
+        // If the peer has lost its disk, only the order on this disk matters.
         let both = self.state.peer_disk >= DiskState::Inconsistent;
         if let Some(met) = write.met.filter(|_| both) {
             let start = write.sectors.start;
             if !self.has_made_way(write, met) {
-                // Only now: while the disk had this one, it could have overwritten the peer's.
+                // Yield only now, because this write could have overwritten the peer's while it was at the disk.
                 self.ranges.change(Token(key as u64), start, Use::Yielding);
                 return self.yielding.push(key);
             }
@@ -445,7 +448,8 @@ impl Volume {
                 return self.stalled.push(key);
             }
             if self.state.disk != DiskState::UpToDate || write.disk == Side::Out {
-                // The next resync would take it from this disk again, or this disk was away: whoever has the data gets it, or it fails.
+                // The next resync would undo the write on this disk, or this disk was absent. Send it to the node that has the
+                // data, or fail it.
                 return match write.is_past {
                     None => self.send_write(env, key),
                     Some(was_answered) => self.end_past_write(env, key, was_answered),
@@ -458,7 +462,7 @@ impl Volume {
         self.finish_write(env, key);
     }
 
-    /// Ends a write that cannot be sent again: it could replace what the peer's users wrote after they had read it.
+    /// Finishes a write that must not be resent, because it could overwrite what the peer's applications wrote after reading it.
     fn end_past_write(&mut self, env: &mut Env<'_, '_>, key: usize, was_answered: bool) {
         let has_crashed = self.met.uuids.is_none_or(|uuids| uuids.flags.has(UuidFlags::CRASHED_PRIMARY));
         let is_there = was_answered && self.state.peer_disk == DiskState::UpToDate && !has_crashed;
@@ -472,12 +476,13 @@ impl Volume {
         let Some(Work::Write(write)) = self.works.try_remove(key) else { return };
         self.give_back(key, &write.sectors);
         self.displaced.remove(key);
-        // The only whole disk stays although it errs, and is read again: what the peer alone has counts for nothing then.
+        // The only up-to-date disk stays attached despite errors and serves later reads, so a write that only the peer has counts
+        // as failed.
         let stays = write.disk == Side::Failed && self.has_data();
         if stays && let Some(disk) = &mut self.disk {
-            // Its page is there: the log has the extent.
+            // Cannot fail: the page is in memory, because the activity log has the extent.
             let _ = disk.metadata.set(blocks(&write.sectors));
-            // Or the target would end its resync with what this disk does not have.
+            // Otherwise, the target would finish its resync with data that this disk does not have.
             if matches!(self.state.connection, Conn::SyncSource | Conn::PausedSyncS)
                 && env.line.as_ref().is_some_and(|line| line.agreed.dialect.has_out_of_sync())
                 && let Some(extent) = extent(&write.sectors)
@@ -485,7 +490,7 @@ impl Volume {
                 self.send(env, DataPacket::OutOfSync(extent));
             }
         }
-        // Nor does what this disk alone has, where that is to get the peer's data.
+        // A write that only this disk has also counts as failed if the disk is going to receive the peer's data.
         let is_overruled = write.peer == Side::Failed && self.state.disk != DiskState::UpToDate;
         let ok = write.disk == Side::Done && !is_overruled || write.peer == Side::Done && !stays;
         let result = if ok {
@@ -515,7 +520,7 @@ impl Volume {
     }
 }
 
-/// A discard leaves zeros on both sides: blocks that read differently would never be found equal again.
+/// Turns a discard into zeroing, because blocks that read differently on the two nodes would never compare equal.
 fn as_zeroes(mut request: Request) -> Request {
     if request.op == Op::Discard {
         request.op = Op::WriteZeroes { unmap: true };
