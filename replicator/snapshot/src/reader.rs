@@ -1,4 +1,4 @@
-//! A snapshot as a device that can be read.
+//! Presents a snapshot as a read-only block device.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use slab::Slab;
 use crate::snapshot::{Snapshot, Source};
 use crate::thread::Thread;
 
-/// Opens the disk to be read, also while nobody has it attached.
+/// Opens the disk for reading, even if it is not attached.
 type Disk = dyn Fn() -> Result<Arc<dyn BlockDevice>, IoError> + Send + Sync;
 
 const FEATURES: Features = Features {
@@ -27,14 +27,14 @@ const FEATURES: Features = Features {
     rotational: false,
 };
 
-/// See the module.
+/// The read-only device of a snapshot.
 pub struct Kept {
     snapshot: Arc<Snapshot>,
     disk: Box<Disk>,
 }
 
 impl Kept {
-    /// That of `snapshot`; `disk` opens the disk that it is of.
+    /// Creates the device for `snapshot`. `disk` opens the disk of which the snapshot was taken.
     pub fn new(
         snapshot: Arc<Snapshot>,
         disk: impl Fn() -> Result<Arc<dyn BlockDevice>, IoError> + Send + Sync + 'static,
@@ -59,7 +59,7 @@ impl BlockDevice for Kept {
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        // Of one that was cut off nothing is on the disk any more.
+        // A snapshot that has stopped copying no longer reads from the disk.
         let disk = match self.snapshot.figures().is_cut_off {
             true => None,
             false => Some((self.disk)()?.open(context)?),
@@ -74,7 +74,7 @@ impl BlockDevice for Kept {
         }))))
     }
 
-    /// It never has another size.
+    /// A snapshot's size never changes.
     fn watch(&self, _: Weak<dyn ResizeWatcher>) {}
 }
 
@@ -85,12 +85,12 @@ struct Inner {
     snapshot: Arc<Snapshot>,
     disk: Option<Rc<dyn Channel>>,
     thread: Thread,
-    /// Channels to the stores, by the numbers of their snapshots.
+    /// Channels to the stores, by snapshot number.
     stores: RefCell<BTreeMap<u32, Rc<dyn Channel>>>,
     reads: RefCell<Slab<Read>>,
 }
 
-/// A user's read, of which parts are under way.
+/// A caller's read with parts in flight.
 struct Read {
     request: Request,
     open: usize,
@@ -113,7 +113,7 @@ impl Channel for Reader {
 impl Inner {
     fn read(&self, request: Request) {
         let (start, end) = (request.offset, request.offset + request.len);
-        // One more, so that it does not end while parts are still made.
+        // Count one extra part, so that the read does not complete while parts are still being created.
         let key = self.reads.borrow_mut().insert(Read { request, open: 1, result: Ok(()) });
         self.read_parts(key, start, end);
         self.part_done(key, Ok(()));
@@ -125,7 +125,7 @@ impl Inner {
         }
     }
 
-    /// Begins to read from `at` on, up to the end of a chunk or to `end`; where it stops.
+    /// Starts reading at `at`, up to the end of the chunk or to `end`. Returns the offset at which this part ends.
     fn read_part(&self, key: usize, at: u64, end: u64) -> u64 {
         let (source, to) = self.snapshot.find(at);
         let (to, len) = (to.min(end), (to.min(end) - at) as usize);
@@ -167,7 +167,7 @@ impl Inner {
         Ok(opened)
     }
 
-    /// Puts bytes into the user's buffers.
+    /// Copies bytes into the caller's buffers.
     fn put(&self, key: usize, at: u64, mut bytes: &[u8]) {
         let mut reads = self.reads.borrow_mut();
         let Some(read) = reads.get_mut(key) else { return };
@@ -194,7 +194,7 @@ impl Inner {
     }
 }
 
-/// A part of a read that is under way.
+/// A part of a read that is in flight.
 struct Part {
     reader: Rc<Inner>,
     key: usize,
@@ -206,7 +206,7 @@ impl Complete for Part {
     fn complete(&self, _: u64, request: Request) {
         let (reader, key) = (&self.reader, self.key);
         if self.is_disk && !matches!(reader.snapshot.find(self.at).0, Source::Disk) {
-            // It was copied meanwhile, and then perhaps overwritten.
+            // Read again, because the chunk was copied in the meantime and may have been overwritten.
             reader.read_parts(key, self.at, self.at + request.len);
             return reader.part_done(key, Ok(()));
         }

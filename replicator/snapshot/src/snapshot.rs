@@ -1,4 +1,4 @@
-//! A snapshot as all threads have it: its map, its store, and the newer one that it leans on.
+//! The state of a snapshot that all threads share: its map, its store, and the newer snapshot on which it depends.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,16 +8,16 @@ use block::BlockDevice;
 use crate::header::{Header, Layout};
 use crate::map::{Map, Place};
 
-/// Says how many bytes copies may take from now on.
+/// Returns the free space that copies may still use.
 type Room = dyn Fn() -> u64 + Send + Sync;
 
-/// See the module.
+/// A point-in-time image of a disk.
 pub struct Snapshot {
-    /// What its store says of it.
+    /// The store's header.
     pub header: Header,
-    /// Where things are in its store.
+    /// The store's layout.
     pub layout: Layout,
-    /// That.
+    /// The device that holds the store.
     pub store: Arc<dyn BlockDevice>,
     room: Box<Room>,
     state: Mutex<State>,
@@ -25,7 +25,7 @@ pub struct Snapshot {
 
 struct State {
     map: Map,
-    /// The disk was written to without copies: what is not in the store is unknown.
+    /// The disk was written to without copying, so anything that is not in the store is unknown.
     is_cut_off: bool,
     newer: Option<Arc<Snapshot>>,
 }
@@ -36,14 +36,14 @@ impl fmt::Debug for Snapshot {
     }
 }
 
-/// How much there is.
+/// A snapshot's statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Figures {
     /// Bytes in the store.
     pub stored_bytes: u64,
-    /// Bytes that were overwritten and are nowhere.
+    /// Bytes that were overwritten without a copy.
     pub lost_bytes: u64,
-    /// The disk was written to without copies: what is not in the store is unknown.
+    /// The disk was written to without copying, so anything that is not in the store is unknown.
     pub is_cut_off: bool,
 }
 
@@ -64,7 +64,7 @@ pub(crate) enum Source {
 }
 
 impl Snapshot {
-    /// One whose store was made, or read: `is_cut_off` where the block at [`Layout::end_mark`] is not zero.
+    /// Creates a snapshot from a new or loaded store. Set `is_cut_off` if the block at [`Layout::end_mark`] is not zero.
     pub fn new(
         header: Header,
         (map, is_cut_off): (Map, bool),
@@ -84,7 +84,7 @@ impl Snapshot {
         (self.room)()
     }
 
-    /// How much there is.
+    /// The current statistics.
     pub fn figures(&self) -> Figures {
         let state = self.state();
         Figures {
@@ -94,23 +94,23 @@ impl Snapshot {
         }
     }
 
-    /// Whether nothing was overwritten since: the disk has the same.
+    /// Whether nothing has been overwritten, so that the snapshot equals the disk.
     pub fn is_untouched(&self) -> bool {
         let state = self.state();
         !state.is_cut_off && state.newer.is_none() && state.map.is_empty()
     }
 
-    /// Another one of the same disk begins: it has what changes from now on.
+    /// Makes this snapshot depend on a newer one of the same disk, which receives all copies from now on.
     pub fn lean_on(&self, newer: &Arc<Snapshot>) {
         let mut state = self.state();
-        // A disk that is attached again goes on with the one that it had.
+        // A reattached disk continues with the snapshot that it had.
         if !state.is_cut_off && !std::ptr::eq(self, Arc::as_ptr(newer)) {
             state.newer = Some(Arc::clone(newer));
         }
     }
 
-    /// Nothing is copied any more: what is not in the store reads as an error. Whoever calls this writes something else than zeroes to
-    /// [`Layout::end_mark`], so that it is known later.
+    /// Stops copying. Anything that is not in the store then reads as an error. The caller must persist this by writing a
+    /// non-zero block to [`Layout::end_mark`].
     pub fn cut_off(&self) {
         self.state().is_cut_off = true;
     }
@@ -120,7 +120,7 @@ impl Snapshot {
         self.state().map.place(chunk) != Place::Disk
     }
 
-    /// Notes what became of chunks; the pages of the map that say so, with their places in the store.
+    /// Records the new locations of chunks. Returns the changed map pages with their offsets in the store.
     pub(crate) fn note(&self, became: &[(u64, Place)]) -> Vec<(u64, Vec<u8>)> {
         let mut state = self.state();
         became.iter().for_each(|&(chunk, place)| state.map.put(chunk, place));
@@ -131,7 +131,7 @@ impl Snapshot {
         pages.into_iter().map(|page| (place(page), state.map.page(page).to_vec())).collect()
     }
 
-    /// Where a byte's chunk is now, and the byte after the chunk.
+    /// The current source of the chunk that contains `offset`, and the chunk's end.
     pub(crate) fn find(self: &Arc<Self>, offset: u64) -> (Source, u64) {
         let mut end = self.header.size_bytes;
         let mut snapshot = Arc::clone(self);

@@ -1,5 +1,5 @@
-//! What channels are opened with later, without keeping the thread's ring: requests that it has keep their layers, and it would wait for
-//! itself.
+//! A context for opening channels later that does not keep the thread's ring alive. Requests on the ring keep their layers alive,
+//! so the ring would otherwise wait for itself.
 
 use std::any::Any;
 use std::rc::{Rc, Weak};
@@ -7,7 +7,7 @@ use std::rc::{Rc, Weak};
 use block::{BlockDevice, Channel, ChannelContext, IoError, IoErrorKind};
 
 pub(crate) struct Thread {
-    /// Without its host.
+    /// The context without its host.
     pub context: ChannelContext,
     host: Option<Weak<dyn Any>>,
 }

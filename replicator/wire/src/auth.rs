@@ -1,8 +1,8 @@
-//! How two nodes show each other that they know the shared secret: each sends 64 random bytes and gets their HMAC back.
+//! Challenge-response authentication with the shared secret. Each node sends 64 random bytes and gets their HMAC back.
 //!
-//! * An answer is compared in constant time.
-//! * Who sends this side's own challenge back wants it answered here, to use the answer elsewhere: it gets none.
-//! * The secret is in no `Debug` and in no error.
+//! * A response is compared in constant time.
+//! * A peer that reflects this node's own challenge gets no response, because it could replay the response.
+//! * The secret never appears in `Debug` output or in an error.
 
 use std::fmt;
 
@@ -10,14 +10,14 @@ use base::Entropy;
 
 use crate::digest::{Algorithm, Digest};
 
-/// Characters of a shared secret.
+/// Maximum length of a shared secret.
 pub const SECRET_MAX: usize = 64;
-/// Bytes of a challenge that this side sends, and the fewest of one that it answers.
+/// The length of the challenge that this node sends, and the minimum length that it accepts.
 pub const CHALLENGE_BYTES: usize = 64;
-/// Bytes of a challenge that is answered.
+/// The maximum length of a challenge that this node accepts.
 pub const CHALLENGE_BYTES_MAX: usize = 128;
 
-/// What a side wants answered.
+/// An authentication challenge.
 #[derive(Clone, Copy)]
 pub struct Challenge {
     bytes: [u8; CHALLENGE_BYTES_MAX],
@@ -25,14 +25,14 @@ pub struct Challenge {
 }
 
 impl Challenge {
-    /// A new one.
+    /// Generates a random challenge.
     pub fn random(entropy: &mut dyn Entropy) -> Challenge {
         let mut bytes = [0; CHALLENGE_BYTES_MAX];
         entropy.fill(&mut bytes[..CHALLENGE_BYTES]);
         Challenge { bytes, len: CHALLENGE_BYTES as u8 }
     }
 
-    /// A peer's, of 64 to 128 bytes.
+    /// A peer's challenge, which must have 64 to 128 bytes.
     pub fn new(challenge: &[u8]) -> Option<Challenge> {
         let mut bytes = [0; CHALLENGE_BYTES_MAX];
         bytes.get_mut(..challenge.len())?.copy_from_slice(challenge);
@@ -61,27 +61,27 @@ impl fmt::Debug for Challenge {
     }
 }
 
-/// Why an authentication cannot be, or failed.
+/// Why authentication is misconfigured or has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
-    /// A cram-hmac-alg that is not known here, or none that keeps a secret.
+    /// The cram-hmac-alg is unknown, or is not a cryptographic hash.
     #[error("cram-hmac-alg {0}: one of md5, sha1, sha224, sha256, sha384 and sha512 would be right")]
     Algorithm(String),
-    /// A secret of no or too many characters.
+    /// The secret is empty or too long.
     #[error("a shared-secret has 1 to 64 characters, not {0}")]
     Secret(usize),
-    /// The peer sent this side's challenge back.
+    /// The peer reflected this node's challenge.
     #[error("the peer's challenge is the one that was sent to it")]
     Reflected,
-    /// The answer's length is that of another algorithm.
+    /// The response's length belongs to another algorithm.
     #[error("the peer answered with {found} bytes; {algorithm} makes {}: cram-hmac-alg differs", algorithm.digest_len())]
     Length {
-        /// Bytes of the answer.
+        /// The response's length.
         found: usize,
-        /// This side's algorithm.
+        /// This node's algorithm.
         algorithm: Algorithm,
     },
-    /// The answer is wrong.
+    /// The response is wrong.
     #[error("the peer's shared-secret is another one")]
     Refused,
 }
@@ -100,10 +100,10 @@ impl fmt::Debug for SharedSecret {
 }
 
 impl SharedSecret {
-    /// As a configuration has them.
+    /// Creates a secret from the configured options.
     ///
     /// # Errors
-    /// For an algorithm that cannot be used, and for a secret without characters or with too many.
+    /// The algorithm is unusable, or the secret is empty or too long.
     pub fn new(cram_hmac_alg: &str, secret: &str) -> Result<SharedSecret, AuthError> {
         let algorithm = Algorithm::from_name(cram_hmac_alg).filter(|&a| a != Algorithm::Crc32c);
         let algorithm = algorithm.ok_or_else(|| AuthError::Algorithm(cram_hmac_alg.to_owned()))?;
@@ -123,10 +123,10 @@ impl SharedSecret {
         response.ok_or_else(|| AuthError::Algorithm(self.algorithm.to_string()))
     }
 
-    /// Answers the challenge of `peer`, to whom `own` was sent.
+    /// Computes the response to the challenge `peer`. `own` is the challenge that was sent to that peer.
     ///
     /// # Errors
-    /// Where the peer's begins as this side's own.
+    /// The peer's challenge starts with this node's own.
     pub fn answer(&self, own: &Challenge, peer: &Challenge) -> Result<Digest, AuthError> {
         if peer.starts_with(own) {
             return Err(AuthError::Reflected);
@@ -134,10 +134,10 @@ impl SharedSecret {
         self.response(peer)
     }
 
-    /// Checks the peer's answer to `own`.
+    /// Checks the peer's response to `own`.
     ///
     /// # Errors
-    /// Where it is not right.
+    /// The response is wrong.
     pub fn check(&self, own: &Challenge, answer: &Digest) -> Result<(), AuthError> {
         if answer.len() != self.algorithm.digest_len() {
             return Err(AuthError::Length { found: answer.len(), algorithm: self.algorithm });

@@ -1,28 +1,28 @@
-//! Places on a device, and what travels with a write.
+//! Positions on a device, and the attributes of a write.
 
 use std::fmt;
 
 use crate::codes::flags;
 use crate::{Protocol, Version};
 
-/// Bytes of a sector.
+/// The size of a sector.
 pub const SECTOR_BYTES: u32 = 512;
-/// Sectors of the largest device: 1 PiB.
+/// The size of the largest device: 1 PiB.
 pub const SECTORS_MAX: u64 = 1 << 41;
-/// Bytes that one bit of a bitmap stands for.
+/// The amount of data that one bitmap bit covers.
 pub const BLOCK_BYTES: u32 = 4096;
-/// Bits of the largest device's bitmap.
+/// The number of bits in the largest device's bitmap.
 pub const BITS_MAX: u64 = SECTORS_MAX / (BLOCK_BYTES / SECTOR_BYTES) as u64;
 
-/// A place on a device, or a device's size, in sectors of 512 bytes.
+/// An offset or a device size, in sectors of 512 bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Sector(u64);
 
 impl Sector {
-    /// The first one.
+    /// The first sector.
     pub const ZERO: Sector = Sector(0);
 
-    /// That one, unless it lies beyond the largest device.
+    /// Returns `None` if `sector` is beyond the largest device.
     pub const fn new(sector: u64) -> Option<Sector> {
         if sector <= SECTORS_MAX { Some(Sector(sector)) } else { None }
     }
@@ -32,12 +32,12 @@ impl Sector {
         self.0
     }
 
-    /// Its first byte.
+    /// Its offset in bytes.
     pub const fn byte(self) -> u64 {
         self.0 * SECTOR_BYTES as u64
     }
 
-    /// The bit of a bitmap that it belongs to.
+    /// The bitmap bit that covers it.
     pub const fn bit(self) -> u64 {
         self.0 / (BLOCK_BYTES / SECTOR_BYTES) as u64
     }
@@ -49,7 +49,7 @@ impl fmt::Display for Sector {
     }
 }
 
-/// Whole sectors in a row, all of them on the largest device. It has no sectors where a flush comes without data.
+/// A contiguous range of sectors within the largest device. It is empty for a flush without data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Extent {
     sector: Sector,
@@ -57,7 +57,7 @@ pub struct Extent {
 }
 
 impl Extent {
-    /// So many bytes from a sector on; `None` where they are no whole sectors or do not fit on any device.
+    /// An extent of `bytes` starting at `sector`. `None` if it is not whole sectors or exceeds the largest device.
     pub const fn new(sector: u64, bytes: u32) -> Option<Extent> {
         let sectors = (bytes / SECTOR_BYTES) as u64;
         if !bytes.is_multiple_of(SECTOR_BYTES) || sector > SECTORS_MAX || sectors > SECTORS_MAX - sector {
@@ -82,20 +82,20 @@ impl Extent {
     }
 }
 
-/// What a sender calls a request. Whoever answers gives it back as it came; it means nothing to anybody else.
+/// A sender's opaque ID for a request. The receiver returns it unchanged in its reply.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct BlockId(pub [u8; 8]);
 
 impl BlockId {
-    /// What DRBD calls its requests for resync and verify.
+    /// The ID that DRBD uses for resync and verify requests.
     pub const SYNCER: BlockId = BlockId([0xff; 8]);
 
-    /// The id that carries a number of its sender's own.
+    /// Creates an ID from a number of the sender's choice.
     pub const fn from_u64(number: u64) -> Self {
         BlockId(number.to_be_bytes())
     }
 
-    /// The number that [`BlockId::from_u64`] took.
+    /// The inverse of [`BlockId::from_u64`].
     pub const fn to_u64(self) -> u64 {
         u64::from_be_bytes(self.0)
     }
@@ -107,49 +107,49 @@ impl fmt::Debug for BlockId {
     }
 }
 
-/// A place in the order of one device's writes and answers, which is common to both sockets. It starts anew from 0.
+/// A sequence number that orders one device's writes and acknowledgements across both sockets. It wraps to 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Seq(pub u32);
 
 impl Seq {
-    /// The one after it.
+    /// The next number.
     #[must_use]
     pub const fn next(self) -> Seq {
         Seq(self.0.wrapping_add(1))
     }
 
-    /// Whether it comes after `other`. The two are never half of all numbers apart.
+    /// Whether this number comes after `other`. The two must be less than half the number range apart.
     pub const fn is_after(self, other: Seq) -> bool {
         self.0.wrapping_sub(other.0).cast_signed() > 0
     }
 }
 
 flags! {
-    /// How a write is to be done.
+    /// The flags of a write.
     DpFlags: u32 {
-        /// Somebody waits for it.
+        /// A synchronous write, which a caller is waiting for.
         SYNC = 2;
-        /// It may make its blocks equal on both sides while a resync runs.
+        /// During a resync, the write may mark its blocks as in sync.
         MAY_SET_IN_SYNC = 4;
-        /// Durable before it is answered.
+        /// The write must be durable before it is acknowledged.
         FUA = 16;
-        /// What was answered before is durable before it starts.
+        /// All previously acknowledged writes must be durable before this one starts.
         FLUSH = 32;
         /// Discard; with [`DpFlags::ZEROES`]: zeros that need no space.
         DISCARD = 64;
-        /// RECV_ACK is wanted (protocol B).
+        /// Requests a RECV_ACK (protocol B).
         SEND_RECEIVE_ACK = 128;
-        /// WRITE_ACK is wanted (protocol C).
+        /// Requests a WRITE_ACK (protocol C).
         SEND_WRITE_ACK = 256;
-        /// The same sector again and again.
+        /// WRITE SAME: one sector, repeated.
         WSAME = 512;
-        /// Zeros.
+        /// Write zeroes.
         ZEROES = 1024;
     }
 }
 
 impl DpFlags {
-    /// Those that a peer of that version reads. Before 95 it knows nothing of FUA and FLUSH: barriers alone keep the order.
+    /// The flags that a peer of `version` understands. Versions before 95 lack FUA and FLUSH, and order writes only by barriers.
     #[must_use]
     pub fn known_by(self, version: Version) -> DpFlags {
         match version.get() {
@@ -161,7 +161,8 @@ impl DpFlags {
         }
     }
 
-    /// The same with the answer that is wanted. Before version 100 a write does not say it: the connection's protocol does.
+    /// Adds the flag for the required acknowledgement. Before version 100, a write does not carry it, and the connection's
+    /// protocol decides.
     #[must_use]
     pub fn with_answer(self, version: Version, protocol: Protocol) -> DpFlags {
         match protocol {

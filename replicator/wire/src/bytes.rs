@@ -1,11 +1,11 @@
-//! Fields of packets, big-endian, one after the other.
+//! Sequential reading and writing of big-endian packet fields.
 
 use crate::dialect::HEADER_MAX;
 use crate::digest::DIGEST_BYTES_MAX;
 use crate::frame::FIXED_BYTES_MAX;
 use crate::{Command, WireError};
 
-/// Bytes of the longest [`Head`].
+/// The maximum size of a [`Head`].
 pub const HEAD_BYTES_MAX: usize = HEADER_MAX + FIXED_BYTES_MAX + DIGEST_BYTES_MAX;
 
 /// Reads the fields of one packet.
@@ -46,12 +46,12 @@ impl<'a> Reader<'a> {
         self.array().map(u64::from_be_bytes)
     }
 
-    /// All that is left.
+    /// Consumes the remaining bytes.
     pub(crate) fn rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.rest)
     }
 
-    /// An error about a field.
+    /// An error for an invalid field.
     pub(crate) fn bad(
         &self,
         field: &'static str,
@@ -62,7 +62,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Room for the bytes of a packet up to its payload: header, fixed part and digest. It is used again for each packet.
+/// A buffer for the part of a packet before its payload: header, fixed part and digest. It is reused for each packet.
 #[derive(Clone)]
 pub struct Head {
     bytes: [u8; HEAD_BYTES_MAX],
@@ -76,7 +76,7 @@ impl Default for Head {
 }
 
 impl Head {
-    /// Begins a packet whose header is written last.
+    /// Starts a packet and reserves space for its header, which is written last.
     #[inline]
     pub(crate) fn begin(&mut self, header_len: usize) {
         self.len = header_len;
@@ -92,7 +92,7 @@ impl Head {
         self.bytes.first_chunk_mut()
     }
 
-    /// All that was written.
+    /// The bytes written so far.
     #[inline]
     pub(crate) fn written(&self) -> &[u8] {
         &self.bytes[..self.len]

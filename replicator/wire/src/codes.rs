@@ -1,6 +1,6 @@
-//! Numbers of the protocol that have names: one table makes the type, its code and its word.
+//! Macros for the protocol's named constants. One table defines a type, its codes and its keywords.
 
-/// A type of named codes: `code()`, `from_code()`, `word()`, `from_word()`, and its word where it is shown.
+/// Defines an enum of named codes, with `code()`, `from_code()`, `word()`, `from_word()` and a `Display` that prints the keyword.
 macro_rules! codes {
     ($(#[$about:meta])* $name:ident: $code:ty { $($(#[$doc:meta])* $variant:ident = $value:literal, $word:literal;)* }) => {
         $(#[$about])*
@@ -11,7 +11,7 @@ macro_rules! codes {
         }
 
         impl $name {
-            /// All of them, in the order of their codes.
+            /// All variants, in the order of their codes.
             pub const ALL: [$name; [$($value as $code),*].len()] = [$($name::$variant),*];
 
             /// Its number on the wire.
@@ -19,7 +19,7 @@ macro_rules! codes {
                 self as $code
             }
 
-            /// The one of that number.
+            /// The variant with this number.
             pub const fn from_code(code: $code) -> Option<$name> {
                 match code {
                     $($value => Some($name::$variant),)*
@@ -27,14 +27,14 @@ macro_rules! codes {
                 }
             }
 
-            /// Its word in configurations and outputs.
+            /// Its keyword in configuration files and output.
             pub const fn word(self) -> &'static str {
                 match self {
                     $($name::$variant => $word,)*
                 }
             }
 
-            /// The one of that word.
+            /// The variant with this keyword.
             pub fn from_word(word: &str) -> Option<$name> {
                 $name::ALL.into_iter().find(|one| one.word() == word)
             }
@@ -46,7 +46,7 @@ macro_rules! codes {
             }
         }
 
-        /// As its word.
+        /// Serializes as the keyword.
         impl serde::Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
                 to.serialize_str(self.word())
@@ -63,7 +63,7 @@ macro_rules! codes {
     };
 }
 
-/// A set of bits with names. Bits without one are kept: a later version may mean something by them.
+/// Defines a set of named bits. Unknown bits are preserved, because a later version may use them.
 macro_rules! flags {
     ($(#[$about:meta])* $name:ident: $bits:ty { $($(#[$doc:meta])* $flag:ident = $value:literal;)* }) => {
         $(#[$about])*
@@ -72,12 +72,12 @@ macro_rules! flags {
 
         impl $name {
             $($(#[$doc])* pub const $flag: $name = $name($value);)*
-            /// None of them.
+            /// The empty set.
             pub const NONE: $name = $name(0);
-            /// All that have a name.
+            /// All named flags.
             pub const ALL: $name = $name(0 $(| $value)*);
 
-            /// The set of these bits.
+            /// The set with exactly these bits.
             pub const fn from_bits(bits: $bits) -> Self {
                 $name(bits)
             }
@@ -87,12 +87,12 @@ macro_rules! flags {
                 self.0
             }
 
-            /// Whether all of `other` are in it.
+            /// Whether all flags in `other` are set.
             pub const fn has(self, other: $name) -> bool {
                 self.0 & other.0 == other.0
             }
 
-            /// This set, and `other` where `yes`.
+            /// This set, plus `other` if `yes` is true.
             #[must_use]
             pub const fn with(self, other: $name, yes: bool) -> Self {
                 if yes { $name(self.0 | other.0) } else { self }

@@ -1,4 +1,4 @@
-//! The packets' numbers and names, and what each of them needs.
+//! Packet types: their numbers, names and required protocol versions or features.
 
 use std::fmt;
 
@@ -7,9 +7,9 @@ use crate::{Dialect, Features, WireError};
 /// One of the two connections of a pair of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Socket {
-    /// Data, requests and the news of devices.
+    /// Carries data, requests and device state.
     Data,
-    /// Answers and signs of life.
+    /// Carries acknowledgements and pings.
     Meta,
 }
 
@@ -19,7 +19,7 @@ impl fmt::Display for Socket {
     }
 }
 
-/// What a packet needs beside the lowest version.
+/// What a packet type requires beyond the lowest protocol version.
 #[derive(Clone, Copy)]
 enum Needs {
     Nothing,
@@ -32,7 +32,7 @@ use Needs::{Below, Feature, Nothing, Version};
 
 macro_rules! commands {
     ($($variant:ident = $code:literal, $name:literal, $on:pat, $needs:expr;)*) => {
-        /// What a packet is.
+        /// A packet type.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[repr(u16)]
         #[allow(missing_docs, reason = "they are the names of the protocol; the packets have the words")]
@@ -41,15 +41,15 @@ macro_rules! commands {
         }
 
         impl Command {
-            /// All of them.
+            /// All packet types.
             pub const ALL: [Command; [$($code as u16),*].len()] = [$(Command::$variant),*];
 
-            /// Its name, as DRBD has it without the `P_`.
+            /// Its name in DRBD, without the `P_` prefix.
             pub const fn name(self) -> &'static str {
                 match self { $(Command::$variant => $name,)* }
             }
 
-            /// The packet of that number, where that socket has it.
+            /// The packet type with this number, if it is valid on `socket`.
             #[inline]
             pub const fn from_code(code: u16, socket: Socket) -> Option<Command> {
                 match (code, socket) {
@@ -121,7 +121,7 @@ impl Command {
         self as u16
     }
 
-    /// Refuses a packet that the agreed version or features do not have.
+    /// Rejects a packet type that the negotiated version or features lack.
     #[inline]
     pub(crate) fn check(self, dialect: &Dialect) -> Result<(), WireError> {
         let (agreed, needs) = match self.needs() {

@@ -1,4 +1,4 @@
-//! What two sides agreed on, and the headers and limits that follow from it.
+//! The negotiated protocol parameters, and the headers and limits that follow from them.
 
 use crate::digest::Algorithm;
 use crate::version::{BIG_HEADER, OUT_OF_SYNC, VOLUMES};
@@ -8,40 +8,40 @@ pub(crate) const MAGIC_80: u32 = 0x8374_0267;
 const MAGIC_95: u16 = 0x835a;
 const MAGIC_100: u32 = 0x8620_ec20;
 
-/// Bytes of the longest header.
+/// The size of the longest header.
 pub const HEADER_MAX: usize = 16;
-/// Bytes that a packet may have in header 80; a longer one needs header 95.
+/// The maximum packet size with header 80. A larger packet needs header 95.
 const HEADER_80_BYTES_MAX: u32 = 32 * 1024;
-/// Bytes of a bitmap packet with its header.
+/// The maximum size of a bitmap packet, including its header.
 pub const BITMAP_PACKET_MAX: usize = 4096;
-/// Bytes of the data of one write, read or resync request.
+/// The maximum data size of one write, read or resync request.
 pub const REQUEST_BYTES_MAX: u32 = 1024 * 1024;
-/// Bytes that one discard, ZEROES or WSAME covers.
+/// The maximum range of one discard, ZEROES or WSAME.
 pub const DISCARD_BYTES_MAX: u32 = 128 * 1024 * 1024;
 
-/// The shape of a header.
+/// A header format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum HeaderForm {
-    /// 8 bytes, at most 32 KiB: all packets before FEATURES are answered, and all up to version 94.
+    /// 8 bytes, for at most 32 KiB. Used for all packets until FEATURES has been answered, and for all packets up to version 94.
     H80,
-    /// 8 bytes: longer packets of the versions 95 to 99, beside [`HeaderForm::H80`].
+    /// 8 bytes. Used for larger packets in versions 95 to 99, alongside [`HeaderForm::H80`].
     H95,
-    /// 16 bytes with the number of a volume: all packets from version 100 on.
+    /// 16 bytes, including a volume number. Used for all packets from version 100 on.
     H100,
 }
 
-/// What both sides agreed on, for the packets of one direction: the digest before data is that of whoever sends.
+/// The negotiated packet format for one direction. The sender's algorithm determines the integrity digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dialect {
     /// The version.
     pub version: Version,
-    /// The features that both have.
+    /// The features that both nodes support.
     pub features: Features,
     /// The sender's data-integrity-alg.
     pub integrity: Option<Algorithm>,
 }
 
-/// A header, before anybody asks what its packet is.
+/// A raw header whose packet type has not been checked yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) volume: u16,
@@ -50,24 +50,24 @@ pub(crate) struct Header {
 }
 
 impl Dialect {
-    /// That of a version and features, without digests before data.
+    /// Creates a dialect without integrity digests.
     pub const fn new(version: Version, features: Features) -> Self {
         Dialect { version, features, integrity: None }
     }
 
-    /// The same with the sender's data-integrity-alg. Versions before 87 have no digests before data.
+    /// Sets the sender's data-integrity-alg. Versions before 87 have no integrity digests.
     #[must_use]
     pub const fn with_integrity(self, integrity: Option<Algorithm>) -> Self {
         let known = self.version.get() >= crate::version::INTEGRITY;
         Dialect { integrity: if known { integrity } else { None }, ..self }
     }
 
-    /// Bytes of each header.
+    /// The size of each header.
     pub const fn header_len(&self) -> usize {
         if self.version.get() >= VOLUMES { 16 } else { 8 }
     }
 
-    /// The header of a packet with `len` bytes after it.
+    /// The header format for a packet with `len` bytes after the header.
     pub const fn header_form(&self, len: u32) -> HeaderForm {
         match self.version.get() {
             VOLUMES.. => HeaderForm::H100,
@@ -76,7 +76,7 @@ impl Dialect {
         }
     }
 
-    /// Bytes of data that one write, read or resync request may have.
+    /// The maximum data size of one write, read or resync request.
     pub const fn request_bytes_max(&self) -> u32 {
         match self.version.get() {
             VOLUMES.. => REQUEST_BYTES_MAX,
@@ -85,22 +85,22 @@ impl Dialect {
         }
     }
 
-    /// Whether the peer can be told of a block that it does not get.
+    /// Whether the peer can be notified of a block that is not sent to it.
     pub const fn has_out_of_sync(&self) -> bool {
         self.version.get() >= OUT_OF_SYNC
     }
 
-    /// Whether the end of a connection has packets of its own; otherwise it is asked for as a volume's state is.
+    /// Whether disconnecting has dedicated packets. Otherwise, it is requested like a volume's state change.
     pub const fn has_connection_changes(&self) -> bool {
         self.version.get() >= VOLUMES
     }
 
-    /// Bytes that one discard may cover.
+    /// The maximum range of one discard.
     pub const fn discard_bytes_max(&self) -> u32 {
         if self.features.has(Features::WSAME) { DISCARD_BYTES_MAX } else { 4 * 1024 * 1024 }
     }
 
-    /// Bytes of bitmap in one packet.
+    /// The maximum bitmap payload of one packet.
     pub const fn bitmap_bytes_max(&self) -> usize {
         BITMAP_PACKET_MAX - self.header_len()
     }
@@ -142,7 +142,7 @@ impl Dialect {
         Ok(Header { volume: 0, code: u16::from_be_bytes([b0, b1]), len })
     }
 
-    /// Writes a header; how many bytes it has. Those after it stay as they are.
+    /// Writes a header and returns its size. The rest of `out` is unchanged.
     #[inline]
     pub(crate) fn write_header(
         &self,

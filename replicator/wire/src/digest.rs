@@ -1,5 +1,5 @@
-//! Digests of data: data-integrity-alg, csums-alg, verify-alg, and what cram-hmac-alg is built on. Names and bytes are those of the
-//! kernel's crypto API.
+//! The digests for data-integrity-alg, csums-alg, verify-alg and cram-hmac-alg. Their names and output match the kernel's crypto
+//! API.
 
 use std::fmt;
 
@@ -7,10 +7,10 @@ use hmac::{Hmac, KeyInit, Mac};
 use md5::Digest as _;
 use subtle::ConstantTimeEq;
 
-/// Bytes of the longest digest.
+/// The size of the longest digest.
 pub const DIGEST_BYTES_MAX: usize = 64;
 
-/// A digest, of whichever algorithm. Two of them are compared in constant time.
+/// A digest of any algorithm. Comparison takes constant time.
 #[derive(Clone, Copy)]
 pub struct Digest {
     bytes: [u8; DIGEST_BYTES_MAX],
@@ -18,7 +18,7 @@ pub struct Digest {
 }
 
 impl Digest {
-    /// These bytes; `None` where there are more than any algorithm makes.
+    /// Wraps `digest`. `None` if it is longer than any algorithm's output.
     pub fn new(digest: &[u8]) -> Option<Digest> {
         let mut bytes = [0; DIGEST_BYTES_MAX];
         bytes.get_mut(..digest.len())?.copy_from_slice(digest);
@@ -54,16 +54,16 @@ impl fmt::Debug for Digest {
 
 macro_rules! algorithms {
     ($($(#[$doc:meta])* $algorithm:ident = $name:literal, $len:literal, $hash:ty;)*) => {
-        /// An algorithm for digests.
+        /// A digest algorithm.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Algorithm {
-            /// CRC32C: quick, and enough against bits that flip.
+            /// CRC32C, which is fast and sufficient to detect bit flips.
             Crc32c,
             $($(#[$doc])* $algorithm,)*
         }
 
         impl Algorithm {
-            /// All of them.
+            /// All algorithms.
             pub const ALL: [Algorithm; 1 + [$($len),*].len()] = [Algorithm::Crc32c, $(Algorithm::$algorithm),*];
 
             /// Its name in configurations and packets.
@@ -74,7 +74,7 @@ macro_rules! algorithms {
                 }
             }
 
-            /// Bytes of its digests.
+            /// The size of its digests.
             pub const fn digest_len(self) -> usize {
                 match self {
                     Algorithm::Crc32c => 4,
@@ -82,7 +82,7 @@ macro_rules! algorithms {
                 }
             }
 
-            /// Begins a digest.
+            /// Starts an incremental digest.
             pub fn hasher(self) -> Hasher {
                 Hasher(match self {
                     Algorithm::Crc32c => State::Crc32c(0),
@@ -90,7 +90,7 @@ macro_rules! algorithms {
                 })
             }
 
-            /// The HMAC of `message`; `None` for CRC32C, which keeps no secret.
+            /// The HMAC of `message`. `None` for CRC32C, which is not a cryptographic hash.
             pub fn hmac(self, key: &[u8], message: &[u8]) -> Option<Digest> {
                 match self {
                     Algorithm::Crc32c => None,
@@ -110,7 +110,7 @@ macro_rules! algorithms {
         }
 
         impl Hasher {
-            /// Takes the next bytes.
+            /// Adds bytes to the digest.
             pub fn update(&mut self, bytes: &[u8]) {
                 match &mut self.0 {
                     State::Crc32c(crc) => *crc = crc32c::crc32c_append(*crc, bytes),
@@ -121,7 +121,7 @@ macro_rules! algorithms {
             /// The digest of all bytes.
             pub fn finish(self) -> Digest {
                 match self.0 {
-                    // The kernel stores it with its lowest byte first, whatever the machine.
+                    // The kernel stores it little-endian on every architecture.
                     State::Crc32c(crc) => Digest::of(&crc.to_le_bytes()),
                     $(State::$algorithm(hash) => Digest::of(&hash.finalize()),)*
                 }
@@ -130,7 +130,7 @@ macro_rules! algorithms {
     };
 }
 
-/// A digest in the making: of data that lie in several pieces.
+/// An incremental digest, for data that is in several pieces.
 #[derive(Clone)]
 pub struct Hasher(State);
 
@@ -184,9 +184,9 @@ mod tests {
 
     #[test]
     fn digests_are_the_kernels() {
-        // What a stock node sent for blocks of zeros: online verify with md5.
+        // What a DRBD node sent for blocks of zeroes during an online verify with md5.
         assert_eq!(hex(Algorithm::Md5.digest(&[0; 4096])), "620f0b67a91f7f74151bc5be745b7110");
-        // RFC 3720 B.4: the order on the wire of 32 bytes of zeros, and of 32 bytes of ones.
+        // RFC 3720 B.4: the wire byte order for 32 bytes of zeroes and for 32 bytes of ones.
         assert_eq!(hex(Algorithm::Crc32c.digest(&[0; 32])), "aa36918a");
         assert_eq!(hex(Algorithm::Crc32c.digest(&[0xff; 32])), "43aba862");
         // FIPS 180.

@@ -1,33 +1,33 @@
-//! Why bytes of a peer are refused, or a packet cannot be sent to it.
+//! Errors in decoding a peer's packets or in encoding packets for it.
 
 use crate::{Command, Socket, Version};
 
-/// See the module. None of them leaves a stream usable: the connection has to end.
+/// A protocol error. The stream is unusable afterwards, so the connection must be closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// The first bytes of a header are none that may be there.
+    /// A header has the wrong magic number.
     #[error("a header begins with {found:#010x}; {expected} would be right")]
     Magic {
-        /// What is there.
+        /// The received value.
         found: u32,
-        /// What may be there.
+        /// The valid values.
         expected: &'static str,
     },
     /// Reserved bytes of a header are not zero.
     #[error("the last four bytes of a header are {found:#010x}; 0 would be right")]
     Padding {
-        /// What is there.
+        /// The received value.
         found: u32,
     },
-    /// A packet that the protocol does not have there.
+    /// The packet type is not defined for this socket.
     #[error("packet {code:#06x} is none of the {socket} socket")]
     Unknown {
         /// Its number.
         code: u16,
-        /// Where it came.
+        /// The socket on which it arrived.
         socket: Socket,
     },
-    /// A packet that both sides did not agree on.
+    /// The packet type needs a version or feature that was not negotiated.
     #[error("{command} needs {needs}, which was not agreed on")]
     NotAgreed {
         /// The packet.
@@ -35,39 +35,39 @@ pub enum WireError {
         /// The feature or the version.
         needs: &'static str,
     },
-    /// More or fewer bytes than the packet has.
+    /// The length is invalid for the packet type.
     #[error("{command} with {len} bytes; {expected} would be right")]
     Length {
         /// The packet.
         command: Command,
-        /// What its header says.
+        /// The length in its header.
         len: u32,
-        /// What would be right.
+        /// The valid lengths.
         expected: &'static str,
     },
-    /// Fewer bytes than were announced, or more, were given to a decoder.
+    /// A decoder was given more or fewer bytes than the header announced.
     #[error("{command}: {given} bytes were given in place of {expected}")]
     Given {
         /// The packet.
         command: Command,
-        /// How many were given.
+        /// The number of bytes given.
         given: usize,
-        /// How many it has.
+        /// The number of bytes expected.
         expected: usize,
     },
-    /// A field with a value that it cannot have.
+    /// A field has an invalid value.
     #[error("{command}: {field} is {value:#x}; {expected} would be right")]
     Field {
         /// The packet.
         command: Command,
         /// The field.
         field: &'static str,
-        /// What is there.
+        /// The received value.
         value: u64,
-        /// What would be right.
+        /// The valid values.
         expected: &'static str,
     },
-    /// Volumes came with version 100.
+    /// A volume other than 0 requires version 100.
     #[error("volume {volume} cannot be named in version {version}; volume 0 alone can")]
     Volume {
         /// The volume.

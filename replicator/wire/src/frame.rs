@@ -1,5 +1,5 @@
-//! A header, and the sizes of what follows it. All of them are within their limits, so that whoever receives can have room for
-//! them without a further look.
+//! A decoded header, with the sizes of the parts that follow it. All sizes are validated, so a receiver can allocate buffers
+//! without further checks.
 
 use crate::auth::{CHALLENGE_BYTES, CHALLENGE_BYTES_MAX};
 use crate::block::{BLOCK_BYTES, SECTOR_BYTES};
@@ -8,35 +8,35 @@ use crate::name::NAME_BYTES_MAX;
 use crate::version::{BIG_HEADER, INTEGRITY};
 use crate::{Command, Dialect, Features, Socket, WireError};
 
-/// Bytes of the longest fixed part: SYNC_PARAM89's.
+/// The size of the longest fixed part, which is SYNC_PARAM89's.
 pub const FIXED_BYTES_MAX: usize = 148;
 
-/// See the module. The parts follow each other in this order.
+/// A packet's type and the sizes of its parts, which follow each other in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// What the packet is.
+    /// The packet type.
     pub command: Command,
-    /// The volume that it is about. Some packets are about the connection and say 0.
+    /// The volume number. It is 0 for packets that concern the connection.
     pub volume: u16,
-    /// Bytes of its fields; at most [`FIXED_BYTES_MAX`].
+    /// The size of the fixed fields; at most [`FIXED_BYTES_MAX`].
     pub fixed: u32,
-    /// Bytes of a digest; at most [`DIGEST_BYTES_MAX`].
+    /// The size of the digest; at most [`DIGEST_BYTES_MAX`].
     pub digest: u32,
-    /// Bytes of data or of a bitmap; at most [`Dialect::request_bytes_max`].
+    /// The size of the data or bitmap; at most [`Dialect::request_bytes_max`].
     pub payload: u32,
 }
 
-/// A frame, the bytes of its head, and those after it.
+/// A frame, the bytes of its head, and the remaining bytes.
 pub type Split<'a> = (Frame, &'a [u8], &'a [u8]);
 
-/// Sizes of the fixed part, the digest and the payload, or what would be right.
+/// The sizes of the fixed part, the digest and the payload, or a description of the valid sizes.
 type Parts = Result<(u32, u32, u32), &'static str>;
 
 impl Frame {
-    /// Reads a header of [`Dialect::header_len`] bytes.
+    /// Decodes a header of [`Dialect::header_len`] bytes.
     ///
     /// # Errors
-    /// For a header of another version, a packet that is not there or was not agreed on, and sizes that it cannot have.
+    /// The header belongs to another version, the packet type is unknown or was not negotiated, or the sizes are invalid.
     #[inline]
     pub fn decode(dialect: &Dialect, socket: Socket, header: &[u8]) -> Result<Frame, WireError> {
         let header = dialect.read_header(header)?;
@@ -49,7 +49,8 @@ impl Frame {
         Ok(Frame { command, volume: header.volume, fixed, digest, payload })
     }
 
-    /// The packet that `bytes` begin with: its frame, its head, and what comes after both. `None` while the head is not whole.
+    /// Splits the packet at the start of `bytes` into its frame, its head and the remaining bytes. `None` while the head is
+    /// incomplete.
     ///
     /// # Errors
     /// As for [`Frame::decode`].
@@ -64,28 +65,28 @@ impl Frame {
         Ok(rest.split_at_checked(frame.head_len()).map(|(head, rest)| (frame, head, rest)))
     }
 
-    /// Bytes of the fixed part and the digest: what [`crate::DataPacket::decode`] wants.
+    /// The size of the fixed part and the digest, which is what [`crate::DataPacket::decode`] takes.
     pub const fn head_len(&self) -> usize {
         (self.fixed + self.digest) as usize
     }
 
-    /// Bytes after the header.
+    /// The packet's size without the header.
     pub const fn len(&self) -> u32 {
         self.fixed + self.digest + self.payload
     }
 
-    /// Whether the header is all.
+    /// Whether the packet consists only of its header.
     pub const fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The digest among the bytes of the head.
+    /// The digest within `head`.
     pub fn digest_of<'a>(&self, head: &'a [u8]) -> &'a [u8] {
         head.get(self.fixed as usize..self.head_len()).unwrap_or_default()
     }
 }
 
-/// The length of a packet with these parts, if it can have them.
+/// Validates the sizes of a packet's parts, and returns its length.
 #[inline]
 pub(crate) fn check_parts(
     command: Command,
@@ -100,12 +101,12 @@ pub(crate) fn check_parts(
     }
 }
 
-/// Exactly so many bytes.
+/// A packet of fixed size.
 fn exactly(len: u32, fixed: u32, expected: &'static str) -> Parts {
     if len == fixed { Ok((fixed, 0, 0)) } else { Err(expected) }
 }
 
-/// Fields and a digest whose length tells the algorithm.
+/// Fixed fields and a digest, whose length identifies the algorithm.
 fn with_digest(len: u32) -> Parts {
     match len.checked_sub(24) {
         Some(digest @ 1..) if digest as usize <= DIGEST_BYTES_MAX => Ok((24, digest, 0)),
@@ -113,7 +114,7 @@ fn with_digest(len: u32) -> Parts {
     }
 }
 
-/// Fields and data, with the sender's digest between them.
+/// Fixed fields and data, with the sender's integrity digest between them.
 #[inline]
 fn with_data(len: u32, fixed: u32, dialect: &Dialect, max: u32, expected: &'static str) -> Parts {
     let digest = dialect.integrity.map_or(0, |algorithm| algorithm.digest_len() as u32);

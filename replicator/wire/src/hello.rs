@@ -1,4 +1,4 @@
-//! The packets before a version is agreed on. All of them have header 80.
+//! The packets that precede version negotiation. All of them use header 80.
 
 use crate::dialect::MAGIC_80;
 use crate::version::PlinthOffer;
@@ -8,12 +8,12 @@ const INITIAL_META: u16 = 0xfff1;
 const INITIAL_DATA: u16 = 0xfff2;
 const FEATURES: u16 = 0xfffe;
 
-/// Bytes of the header.
+/// The size of the header.
 pub const HELLO_HEADER: usize = 8;
-/// Bytes of FEATURES after its header.
+/// The size of FEATURES without its header.
 const OFFER_BYTES: usize = 72;
 
-/// What a side can speak.
+/// The versions and features that a node supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Offer {
     /// Its lowest version.
@@ -22,23 +22,23 @@ pub struct Offer {
     pub max: u32,
     /// Its features.
     pub features: Features,
-    /// What it says as a Plinth; DRBD says nothing there.
+    /// The Plinth extensions. DRBD sends none.
     pub plinth: Option<PlinthOffer>,
 }
 
-/// What both sides of a connection can speak.
+/// The version and features that both nodes support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Agreed {
     /// The version.
     pub version: Version,
     /// The features.
     pub features: Features,
-    /// What two Plinths have beside them.
+    /// The common extensions, if both nodes run Plinth.
     pub plinth: Option<PlinthOffer>,
 }
 
 impl Offer {
-    /// This side's.
+    /// This implementation's offer.
     pub const OURS: Offer = Offer {
         min: Version::MIN.get(),
         max: Version::MAX.get(),
@@ -46,7 +46,7 @@ impl Offer {
         plinth: Some(PlinthOffer::OURS),
     };
 
-    /// What this side, which offers `self`, and a peer have in common; `None` without a common version.
+    /// What this offer and the peer's have in common. `None` if they share no version.
     pub fn agree(&self, peer: &Offer) -> Option<Agreed> {
         let version = Version::agree(peer.min, peer.max)?;
         let version = if version.get() > self.max { Version::new(self.max)? } else { version };
@@ -58,43 +58,43 @@ impl Offer {
     }
 }
 
-/// A packet from before a version is agreed on.
+/// A packet that precedes version negotiation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hello {
-    /// The first one of the data socket.
+    /// The first packet on the data socket.
     InitialData,
-    /// The first one of the meta socket.
+    /// The first packet on the meta socket.
     InitialMeta,
-    /// What the sender can speak; on the data socket, once both are there.
+    /// The sender's offer. It is sent on the data socket once both sockets exist.
     Features(Offer),
 }
 
-/// Why a peer's first packets are refused.
+/// Why a peer's first packets are rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
-    /// That is not DRBD.
+    /// The peer does not speak the DRBD protocol.
     #[error("the first bytes are {0:#010x}; 0x83740267 would be right")]
     Magic(u32),
-    /// A packet that may not come so early.
+    /// The packet is not allowed at this stage.
     #[error("packet {0:#06x}; INITIAL_DATA, INITIAL_META or FEATURES would be right")]
     Unknown(u16),
-    /// A length that the packet cannot have.
+    /// The length is invalid for the packet.
     #[error("packet {code:#06x} with {len} bytes; {expected} would be right")]
     Length {
         /// The packet.
         code: u16,
-        /// What its header says.
+        /// The length in its header.
         len: u16,
-        /// What would be right.
+        /// The valid length.
         expected: usize,
     },
 }
 
 impl Hello {
-    /// Reads the packet that begins there, and how many bytes it has; `None` while it is not there whole.
+    /// Decodes the packet at the start of `bytes`, and returns it with its size. `None` while it is incomplete.
     ///
     /// # Errors
-    /// As soon as it is sure that these bytes begin no such packet.
+    /// Returned as soon as the bytes cannot be the start of such a packet.
     pub fn decode(bytes: &[u8]) -> Result<Option<(Hello, usize)>, HelloError> {
         let Some((&[m0, m1, m2, m3, c0, c1, l0, l1], rest)) = bytes.split_first_chunk::<HELLO_HEADER>()
         else {
@@ -124,7 +124,7 @@ impl Hello {
         Ok(Some((hello, HELLO_HEADER + expected)))
     }
 
-    /// Its bytes.
+    /// Encodes the packet.
     pub fn encode(&self) -> Vec<u8> {
         let (code, len) = match self {
             Hello::InitialData => (INITIAL_DATA, 0),

@@ -1,17 +1,17 @@
-//! DRBD's protocol as 8.4 speaks it (versions 86 to 101): what the types of a replicated device mean, and how they are packed.
+//! The DRBD 8.4 wire protocol (versions 86 to 101): its types, their meaning and their encoding.
 //!
-//! | module | what it has |
+//! | module | contents |
 //! |---|---|
-//! | [`version`] | versions and feature bits, those of two Plinths too; what changed with which version |
-//! | [`hello`] | the packets before a version is agreed on |
-//! | [`dialect`] | what both sides agreed on; the headers that follow from it |
-//! | [`frame`] | a header with the sizes of what follows it, each within its limit |
-//! | [`packet`] | packets of the data socket and of the meta socket |
-//! | [`bitmap`] | bitmaps in packets, plain and as run lengths |
-//! | [`digest`], [`auth`] | digests of data, challenge and response |
-//! | [`state`], [`policy`], [`uuid`], [`block`], [`name`] | the words of DRBD |
+//! | [`version`] | versions and feature bits, including Plinth's extensions, and what each version added |
+//! | [`hello`] | the packets that precede version negotiation |
+//! | [`dialect`] | the negotiated parameters, and the resulting header formats |
+//! | [`frame`] | a header with the validated sizes of the parts that follow it |
+//! | [`packet`] | the packets of the data socket and the meta socket |
+//! | [`bitmap`] | bitmap transfer, plain and run-length encoded |
+//! | [`digest`], [`auth`] | data digests, and challenge-response authentication |
+//! | [`state`], [`policy`], [`uuid`], [`block`], [`name`] | DRBD's basic types |
 //!
-//! A packet is received in steps, so that its data go straight to where they belong:
+//! A packet is received in steps, so that its payload can go directly into its final buffer:
 //!
 //! ```
 //! use plinth_replicator_wire::{DataPacket, Dialect, Features, Frame, Head, Socket, Version};

@@ -1,14 +1,14 @@
-//! Names of algorithms as packets carry them: short texts that end with a zero.
+//! Algorithm names in packets: short, NUL-terminated strings.
 
 use std::fmt;
 
-/// Bytes of a name with its final zero.
+/// The maximum size of a name, including its NUL terminator.
 pub const NAME_BYTES_MAX: usize = 64;
 
-/// What a side calls an algorithm; empty where it uses none. A peer may name one that is not known here.
+/// The name of an algorithm, or empty if none is used. A peer may name an algorithm that is unknown here.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct AlgorithmName {
-    /// Zeros after the text, one at least.
+    /// The text, padded with at least one NUL.
     bytes: [u8; NAME_BYTES_MAX],
 }
 
@@ -16,14 +16,14 @@ impl AlgorithmName {
     /// No algorithm.
     pub const NONE: AlgorithmName = AlgorithmName { bytes: [0; NAME_BYTES_MAX] };
 
-    /// That name; `None` where it has more than 63 bytes or other than printable ones.
+    /// Wraps `name`. `None` if it is longer than 63 bytes or has unprintable characters.
     pub fn new(name: &str) -> Option<AlgorithmName> {
         let mut bytes = [0; NAME_BYTES_MAX];
         bytes[..NAME_BYTES_MAX - 1].get_mut(..name.len())?.copy_from_slice(name.as_bytes());
         name.bytes().all(|b| b.is_ascii_graphic()).then_some(AlgorithmName { bytes })
     }
 
-    /// The text up to the first zero, which has to be there.
+    /// Decodes the text up to the first NUL, which is required.
     pub(crate) fn decode(bytes: &[u8]) -> Option<AlgorithmName> {
         let end = bytes.iter().position(|&b| b == 0)?;
         AlgorithmName::new(std::str::from_utf8(&bytes[..end]).ok()?)
@@ -34,7 +34,7 @@ impl AlgorithmName {
         std::str::from_utf8(&self.bytes[..self.text_len()]).unwrap_or_default()
     }
 
-    /// Whether it names none.
+    /// Whether the name is empty.
     pub fn is_none(&self) -> bool {
         self.bytes[0] == 0
     }
@@ -44,7 +44,7 @@ impl AlgorithmName {
         &self.bytes
     }
 
-    /// The text with one zero.
+    /// The text with one NUL terminator.
     pub(crate) fn terminated(&self) -> &[u8] {
         &self.bytes[..=self.text_len()]
     }

@@ -1,69 +1,69 @@
-//! What both sides of a connection have to want alike.
+//! The policies that must match on both nodes of a connection.
 
 use crate::codes::codes;
 
 codes! {
-    /// When a write counts as done.
+    /// When a write completes.
     Protocol: u32 {
-        /// On the own disk, and given to the network.
+        /// When it is on the local disk and has been sent.
         A = 1, "A";
-        /// On the own disk, and in the peer's memory.
+        /// When it is on the local disk and in the peer's memory.
         B = 2, "B";
-        /// On both disks.
+        /// When it is on both disks.
         C = 3, "C";
     }
 }
 
 codes! {
-    /// after-sb-0pri: whose data go after a split brain with no primary.
+    /// after-sb-0pri: whose data is discarded after a split brain with no primary.
     AfterSb0pri: u32 {
-        /// Nobody's: the connection ends.
+        /// Discard nothing, and disconnect.
         Disconnect = 0, "disconnect";
-        /// Of who became primary last.
+        /// Discard the data of the node that became primary last.
         DiscardYoungerPrimary = 1, "discard-younger-primary";
-        /// Of who became primary first.
+        /// Discard the data of the node that became primary first.
         DiscardOlderPrimary = 2, "discard-older-primary";
-        /// Of who changed nothing.
+        /// Discard the data of the node that changed nothing.
         DiscardZeroChanges = 3, "discard-zero-changes";
-        /// Of who changed less.
+        /// Discard the data of the node that changed less.
         DiscardLeastChanges = 4, "discard-least-changes";
-        /// This side's. A configuration says it by a node's name.
+        /// Discard this node's data. drbd.conf expresses this with a node name.
         DiscardLocal = 5, "discard-local";
-        /// The peer's.
+        /// Discard the peer's data.
         DiscardRemote = 6, "discard-remote";
     }
 }
 
 codes! {
-    /// after-sb-1pri: the same with one primary.
+    /// after-sb-1pri: whose data is discarded after a split brain with one primary.
     AfterSb1pri: u32 {
-        /// Nobody's: the connection ends.
+        /// Discard nothing, and disconnect.
         Disconnect = 0, "disconnect";
-        /// The secondary's, if after-sb-0pri says so too.
+        /// Discard the secondary's data if after-sb-0pri would also choose it.
         Consensus = 7, "consensus";
-        /// The secondary's.
+        /// Discard the secondary's data.
         DiscardSecondary = 8, "discard-secondary";
-        /// As after-sb-0pri says; a primary that loses calls its handler.
+        /// Apply after-sb-0pri. A primary that loses calls its handler.
         CallPriLostAfterSb = 9, "call-pri-lost-after-sb";
-        /// As after-sb-0pri says, under a primary that is in use too.
+        /// Apply after-sb-0pri, even to a primary that is in use.
         ViolentlyAs0p = 10, "violently-as0p";
     }
 }
 
 codes! {
-    /// after-sb-2pri: the same with two primaries.
+    /// after-sb-2pri: whose data is discarded after a split brain with two primaries.
     AfterSb2pri: u32 {
-        /// Nobody's: the connection ends.
+        /// Discard nothing, and disconnect.
         Disconnect = 0, "disconnect";
-        /// As after-sb-0pri says; who loses calls its handler.
+        /// Apply after-sb-0pri. The loser calls its handler.
         CallPriLostAfterSb = 9, "call-pri-lost-after-sb";
-        /// As after-sb-0pri says, under a primary that is in use too.
+        /// Apply after-sb-0pri, even to a primary that is in use.
         ViolentlyAs0p = 10, "violently-as0p";
     }
 }
 
 impl AfterSb0pri {
-    /// The same wish in the words of the other side.
+    /// The same policy from the peer's point of view.
     #[must_use]
     pub const fn mirrored(self) -> AfterSb0pri {
         match self {

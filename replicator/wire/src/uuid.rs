@@ -4,22 +4,22 @@ use std::fmt;
 
 use crate::codes::flags;
 
-/// One generation. Its lowest bit says that it was made by a primary, and counts in no comparison.
+/// A generation UUID. Its lowest bit records that a primary created it, and is ignored in comparisons.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Uuid(pub u64);
 
 impl Uuid {
-    /// There is none.
+    /// No generation.
     pub const NONE: Uuid = Uuid(0);
-    /// The metadata were just created: there are no data yet.
+    /// The metadata was just created, and there is no data yet.
     pub const JUST_CREATED: Uuid = Uuid(4);
 
-    /// Whether there is none, whatever its lowest bit says.
+    /// Whether this is no generation, ignoring the lowest bit.
     pub const fn is_none(self) -> bool {
         self.0 & !1 == 0
     }
 
-    /// Whether a primary has it.
+    /// Whether the primary bit is set.
     pub const fn is_primarys(self) -> bool {
         self.0 & 1 == 1
     }
@@ -43,33 +43,33 @@ impl fmt::Display for Uuid {
 }
 
 flags! {
-    /// What a side says about its generations.
+    /// The flags that a node sends with its generations.
     UuidFlags: u64 {
         /// Its data may be discarded.
         DISCARD_MY_DATA = 1;
-        /// It was a primary when it crashed.
+        /// The node crashed as primary.
         CRASHED_PRIMARY = 2;
         /// Its disk is going to be Inconsistent.
         INCONSISTENT = 4;
-        /// Both disks count as equal: the first sync is left out.
+        /// Both disks are assumed to be identical, so the initial sync is skipped.
         SKIP_INITIAL_SYNC = 8;
-        /// A verify found blocks that differ, and nobody has said whose data count. DRBD does not look at it.
+        /// A verify found differing blocks, and it is undecided whose data is right. DRBD ignores this flag.
         FOUND_DIFFERING = 0x100_0000_0000;
     }
 }
 
-/// What UUIDS has.
+/// The contents of a UUIDS packet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Uuids {
-    /// The data's generation.
+    /// The current generation.
     pub current: Uuid,
-    /// The one that the bitmap counts from.
+    /// The generation to which the bitmap is relative.
     pub bitmap: Uuid,
-    /// Those before it, the latest first.
+    /// Earlier generations, newest first.
     pub history: [Uuid; 2],
-    /// Bits that are set in the bitmap.
+    /// The number of set bits in the bitmap.
     pub bits_set: u64,
-    /// More about it.
+    /// The flags.
     pub flags: UuidFlags,
 }
 

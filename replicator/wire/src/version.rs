@@ -1,43 +1,43 @@
-//! Versions of the protocol and what changed with them, and features beside the version.
+//! Protocol versions, what each added, and the feature bits that are negotiated separately.
 //!
-//! | from | what is new |
+//! | version | additions |
 //! |---|---|
-//! | 87 | data-integrity-alg: its name in PROTOCOL, digests before data |
+//! | 87 | data-integrity-alg: its name in PROTOCOL, and digests before data |
 //! | 88 | online verify; verify-alg in SYNC_PARAM |
-//! | 89 | resync by checksums; SYNC_PARAM89 in place of SYNC_PARAM |
-//! | 90 | COMPRESSED_BITMAP; a verify may begin anywhere |
-//! | 92 | a connect as a dry run |
+//! | 89 | checksum-based resync; SYNC_PARAM89 replaces SYNC_PARAM |
+//! | 90 | COMPRESSED_BITMAP; a verify may start at any sector |
+//! | 92 | dry-run connect |
 //! | 93 | DELAY_PROBE |
-//! | 95 | header 95: requests of 128 KiB in place of 32; the resync controller in SYNC_PARAM89; all flags of a write |
-//! | 96 | Ahead and Behind: OUT_OF_SYNC, RS_CANCEL; writes go on while bitmaps are exchanged |
-//! | 100 | header 100: many volumes in one connection; requests of 1 MiB; each write says which answer it wants; RETRY_WRITE, PROTOCOL_UPDATE, state changes of whole connections |
+//! | 95 | header 95: requests of 128 KiB instead of 32; the resync controller in SYNC_PARAM89; all write flags |
+//! | 96 | Ahead and Behind: OUT_OF_SYNC, RS_CANCEL; writes continue during the bitmap exchange |
+//! | 100 | header 100: multiple volumes per connection; requests of 1 MiB; each write specifies its acknowledgement; RETRY_WRITE, PROTOCOL_UPDATE, connection-wide state changes |
 
 use std::fmt;
 
 use crate::codes::flags;
 
-/// A version of the protocol that this crate speaks.
+/// A protocol version that this crate supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version(u32);
 
-/// The first one whose PROTOCOL names an algorithm for digests of data.
+/// The first version whose PROTOCOL packet names a data integrity algorithm.
 pub(crate) const INTEGRITY: u32 = 87;
-/// The first one with SYNC_PARAM89.
+/// The first version with SYNC_PARAM89.
 pub(crate) const SYNC_PARAM89: u32 = 89;
-/// The first one with header 95.
+/// The first version with header 95.
 pub(crate) const BIG_HEADER: u32 = 95;
-/// The first one with OUT_OF_SYNC.
+/// The first version with OUT_OF_SYNC.
 pub(crate) const OUT_OF_SYNC: u32 = 96;
-/// The first one with header 100, and with packets for the state of the connection alone.
+/// The first version with header 100 and with dedicated packets for the connection's state.
 pub(crate) const VOLUMES: u32 = 100;
 
 impl Version {
-    /// The lowest one.
+    /// The lowest supported version.
     pub const MIN: Version = Version(86);
-    /// The highest one: the last that DRBD 8.4 knows, and one that DRBD 9 speaks too.
+    /// The highest supported version. It is the last of DRBD 8.4, and DRBD 9 supports it too.
     pub const MAX: Version = Version(101);
 
-    /// That version, where it is spoken here.
+    /// The version `number`, if it is supported.
     pub const fn new(number: u32) -> Option<Version> {
         if number >= Version::MIN.0 && number <= Version::MAX.0 { Some(Version(number)) } else { None }
     }
@@ -47,8 +47,8 @@ impl Version {
         self.0
     }
 
-    /// The highest that is also in the peer's range; `None` where the ranges do not meet. A peer whose highest is 0 speaks
-    /// its lowest alone.
+    /// The highest version that is also in the peer's range, or `None` if the ranges do not overlap. A peer whose maximum is 0
+    /// supports only its minimum.
     pub const fn agree(peer_min: u32, peer_max: u32) -> Option<Version> {
         let peer_max = if peer_max == 0 { peer_min } else { peer_max };
         if peer_min > Version::MAX.0 || peer_max < peer_min {
@@ -65,13 +65,13 @@ impl fmt::Display for Version {
 }
 
 flags! {
-    /// What a side can do beside its version. Both use what both have.
+    /// Optional features, independent of the version. The nodes use those that both support.
     Features: u32 {
         /// Discards: TRIM.
         TRIM = 1;
-        /// Resync that leaves holes: RS_THIN_REQ, RS_DEALLOCATED.
+        /// Resync that preserves holes: RS_THIN_REQ, RS_DEALLOCATED.
         THIN_RESYNC = 2;
-        /// WSAME. Also: the limits of the disk's queue are in SIZES, and discards may have 128 MiB in place of 4.
+        /// WSAME. It also adds the disk's queue limits to SIZES, and raises the discard limit from 4 to 128 MiB.
         WSAME = 4;
         /// ZEROES.
         WZEROES = 8;
@@ -79,36 +79,34 @@ flags! {
 }
 
 flags! {
-    /// What two Plinths can do beside DRBD's features. It travels in bytes of FEATURES that DRBD sends as zeros and does not
-    /// read (see [`PlinthOffer`]); both use what both have. A bit is taken by a line here, and never used for anything else
-    /// later.
+    /// Plinth's extensions to DRBD's features. They travel in bytes of FEATURES that DRBD sends as zeroes and ignores (see
+    /// [`PlinthOffer`]). The nodes use those that both support. A bit that is allocated here must never be reused.
     PlinthFeatures: u64 {
-        /// Two primaries that were allowed for a migration: this side ends that by itself, and hears from the other one whether it is so
-        /// (`ConnectFlags::LENT`).
+        /// The node ends a temporary allowance for two primaries automatically, and learns from its peer whether an allowance is
+        /// temporary (`ConnectFlags::LENT`).
         LENDS = 1;
-        /// Where generations are the same, a disk that failed under a primary gets the data of one that is up to date, whoever is primary; and
-        /// what a verify found is not copied between two secondaries.
+        /// If the generations are equal, a disk that failed under a primary is resynced from an up-to-date one, whichever node is
+        /// primary. Differences that a verify found are not copied between two secondaries.
         KNOWS_WHY = 2;
     }
 }
 
-/// What a Plinth says about itself in the last 16 bytes of FEATURES: the letters `PLTH`, a version, 2 bytes of zeros, and its
-/// features.
+/// Plinth's offer in the last 16 bytes of FEATURES: the letters `PLTH`, a version, 2 zero bytes, and the features.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlinthOffer {
-    /// The version of what is said here. A higher one only adds.
+    /// The version of this extension. Higher versions only add to it.
     pub version: u16,
-    /// What it can do.
+    /// The supported features.
     pub features: PlinthFeatures,
 }
 
 impl PlinthOffer {
     const MAGIC: [u8; 4] = *b"PLTH";
 
-    /// What this Plinth offers.
+    /// This implementation's offer.
     pub const OURS: PlinthOffer = PlinthOffer { version: 1, features: PlinthFeatures::ALL };
 
-    /// What both can do.
+    /// What both nodes support.
     #[must_use]
     pub fn agree(self, peer: PlinthOffer) -> PlinthOffer {
         PlinthOffer { version: self.version.min(peer.version), features: self.features & peer.features }

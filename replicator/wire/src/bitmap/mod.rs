@@ -1,8 +1,10 @@
-//! Bitmaps on their way: a device's changed blocks, 4 KiB a bit, in packets of at most 4096 bytes.
+//! Bitmap transfer. A bitmap marks a device's changed blocks, with one bit per 4 KiB, and travels in packets of at most 4096
+//! bytes.
 //!
-//! Both sides send theirs from the first bit to the last. A packet has words as they are (BITMAP) or run lengths
-//! (COMPRESSED_BITMAP); a sender may choose anew each time. Run lengths that reach the last bit end the bitmap; after words an empty
-//! BITMAP does. Neither side ever needs the whole of it: runs of set bits go in and come out.
+//! Each node sends its bitmap from the first bit to the last. A packet holds plain words (BITMAP) or run lengths
+//! (COMPRESSED_BITMAP), and the sender may choose for each packet. Run lengths that reach the last bit end the bitmap. After
+//! plain words, an empty BITMAP ends it. Neither node needs the whole bitmap in memory, because the interface uses runs of set
+//! bits.
 
 mod plain;
 mod receive;

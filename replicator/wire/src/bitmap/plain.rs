@@ -1,8 +1,8 @@
-//! Bits in bytes, the lowest first: as they lie on disks and in BITMAP.
+//! Plain bitmaps, least significant bit first, as on disk and in BITMAP packets.
 
 use std::ops::Range;
 
-/// Sets the bits `range`.
+/// Sets the bits in `range`.
 pub(super) fn set(bytes: &mut [u8], range: Range<usize>) {
     let (first, last) = (range.start / 8, range.end / 8);
     let (from, below) = (0xff << (range.start % 8), (1 << (range.end % 8)) - 1);
@@ -19,7 +19,7 @@ pub(super) fn set(bytes: &mut [u8], range: Range<usize>) {
     }
 }
 
-/// The first bit from `from` on that is set, or clear where `flip` is all ones.
+/// The first set bit at or after `from`, or the first clear bit if `flip` is all ones.
 fn find(bytes: &[u8], from: usize, flip: u8) -> Option<usize> {
     let first = (bytes.get(from / 8)? ^ flip) & (0xff << (from % 8));
     if first != 0 {
@@ -31,7 +31,7 @@ fn find(bytes: &[u8], from: usize, flip: u8) -> Option<usize> {
     Some(at * 8 + (bytes[at] ^ flip).trailing_zeros() as usize)
 }
 
-/// The first run of set bits from `from` on.
+/// The first run of set bits at or after `from`.
 pub(super) fn next_run(bytes: &[u8], from: usize) -> Option<Range<usize>> {
     let start = find(bytes, from, 0)?;
     Some(start..find(bytes, start, 0xff).unwrap_or(bytes.len() * 8))

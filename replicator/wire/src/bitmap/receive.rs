@@ -1,4 +1,4 @@
-//! A bitmap's way in.
+//! Decodes a received bitmap.
 
 use std::ops::Range;
 
@@ -8,38 +8,38 @@ use super::send::{FIRST_SET, RUN_LENGTHS};
 use crate::DataPacket;
 use crate::block::BITS_MAX;
 
-/// Why a packet of a bitmap is refused. Nothing of it counts then.
+/// Why a bitmap packet is rejected. No part of such a packet is applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BitmapError {
-    /// Another packet than those that bitmaps have.
+    /// The packet is not a bitmap packet.
     #[error("no packet of a bitmap")]
     Packet,
-    /// A code that nobody knows.
+    /// The encoding is unknown.
     #[error("bitmap code {0}; 2 would be right")]
     Code(u8),
-    /// The last run length is not whole.
+    /// The last run length is truncated.
     #[error("a run length is cut after bit {at}")]
     Cut {
-        /// Bits that were read before it.
+        /// The number of bitmap bits decoded before it.
         at: u64,
     },
     /// There are more bits than the device has.
     #[error("a bitmap goes on after its {bits} bits")]
     TooLong {
-        /// Bits of the device.
+        /// The number of bits that the device has.
         bits: u64,
     },
-    /// It ends too soon.
+    /// The bitmap ends too early.
     #[error("a bitmap of {bits} bits ends after {at}")]
     TooShort {
-        /// Bits that came.
+        /// The number of bits received.
         at: u64,
-        /// Bits of the device.
+        /// The number of bits that the device has.
         bits: u64,
     },
 }
 
-/// Takes a bitmap's packets, one at a time.
+/// Decodes a bitmap's packets, one at a time.
 #[derive(Clone, Debug)]
 pub struct Receiver {
     bits: u64,
@@ -48,20 +48,20 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    /// For a bitmap of so many bits; `None` for more than any device has.
+    /// Creates a decoder for a bitmap of `bits` bits. `None` if that exceeds the largest device.
     pub fn new(bits: u64) -> Option<Receiver> {
         (bits <= BITS_MAX).then_some(Receiver { bits, at: 0, complete: false })
     }
 
-    /// Whether all of it came.
+    /// Whether the whole bitmap has been received.
     pub fn is_complete(&self) -> bool {
         self.complete
     }
 
-    /// Takes a packet with its payload; gives the runs of bits that are set in it, in order.
+    /// Decodes a packet with its payload, and returns its runs of set bits in order.
     ///
     /// # Errors
-    /// For a packet that says nothing, or something about bits that the device does not have.
+    /// The packet is malformed, or covers bits that the device does not have.
     pub fn take<'a>(&mut self, packet: &DataPacket, payload: &'a [u8]) -> Result<SetRuns<'a>, BitmapError> {
         let (runs, to) = match packet {
             _ if self.complete => return Err(BitmapError::TooLong { bits: self.bits }),
@@ -82,7 +82,7 @@ impl Receiver {
     }
 
     fn words<'a>(&self, payload: &'a [u8]) -> Result<(SetRuns<'a>, u64), BitmapError> {
-        // After run lengths words begin with the one that the next bit is in.
+        // After run lengths, plain words start with the word that contains the next bit.
         let start = self.at / 64 * 64;
         let end = start + payload.len() as u64 * 8;
         if end > self.bits.next_multiple_of(64) {
@@ -100,7 +100,7 @@ impl Receiver {
             return Err(BitmapError::Code(first & 0x0f));
         }
         let reader = RunReader::new(code, (first >> 4) & 7);
-        // All of it is read once before anything counts: what is good is read again without errors.
+        // Validate the whole packet first, so that the second pass cannot fail.
         let (mut lengths, mut at) = (reader.clone(), self.at);
         while let Some(length) = lengths.next() {
             let length = length.map_err(|()| BitmapError::Cut { at })?;

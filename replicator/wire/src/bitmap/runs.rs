@@ -1,11 +1,12 @@
-//! Run lengths in few bits: a prefix says how many bits follow, and from which length they count. The lowest bit comes first.
+//! A variable-length code for run lengths. A prefix selects the number of data bits and the base length. The least significant
+//! bit comes first.
 
 /// A row of the code.
 struct Row {
     prefix: u64,
     prefix_bits: u32,
     data_bits: u32,
-    /// The run length of data 0.
+    /// The run length that a data value of 0 encodes.
     from: u64,
 }
 
@@ -22,7 +23,7 @@ const ROWS: [Row; 10] = rows([
     (0xff, 8, 56),
 ]);
 
-/// Each row begins where the one before it ends; the first one at 1.
+/// Each row starts where the previous one ends, and the first at 1.
 const fn rows(code: [(u64, u32, u32); 10]) -> [Row; 10] {
     let mut rows = [const { Row { prefix: 0, prefix_bits: 0, data_bits: 0, from: 1 } }; 10];
     let (mut i, mut from) = (0, 1);
@@ -35,7 +36,7 @@ const fn rows(code: [(u64, u32, u32); 10]) -> [Row; 10] {
     rows
 }
 
-/// The lowest `bits` ones.
+/// A mask of the lowest `bits` bits.
 const fn ones(bits: u32) -> u64 {
     if bits >= 64 { u64::MAX } else { (1 << bits) - 1 }
 }
@@ -43,7 +44,7 @@ const fn ones(bits: u32) -> u64 {
 /// Writes run lengths.
 pub(super) struct RunWriter<'a> {
     out: &'a mut [u8],
-    /// Bits that are written.
+    /// The number of bits written.
     at: usize,
 }
 
@@ -53,7 +54,7 @@ impl<'a> RunWriter<'a> {
         RunWriter { out, at: 0 }
     }
 
-    /// Writes the length of a run, which is not 0, if there is room for all of its bits.
+    /// Writes a non-zero run length. Returns false if it does not fit.
     pub(super) fn put(&mut self, length: u64) -> bool {
         let Some(row) = ROWS.iter().rev().find(|row| row.from <= length) else { return false };
         let bits = (row.prefix_bits + row.data_bits) as usize;
@@ -68,7 +69,7 @@ impl<'a> RunWriter<'a> {
         true
     }
 
-    /// Bytes that are written, and bits of the last one that are not used.
+    /// The number of bytes written, and the number of unused bits in the last one.
     pub(super) fn end(&self) -> (usize, u8) {
         let bytes = self.at.div_ceil(8);
         (bytes, (bytes * 8 - self.at) as u8)
@@ -79,19 +80,19 @@ impl<'a> RunWriter<'a> {
 #[derive(Clone, Debug)]
 pub(super) struct RunReader<'a> {
     code: &'a [u8],
-    /// Bits that are read.
+    /// The number of bits read.
     at: usize,
-    /// Bits that there are.
+    /// The total number of bits.
     end: usize,
 }
 
 impl<'a> RunReader<'a> {
-    /// The last `unused` bits, at most 7, are no code.
+    /// The last `unused` bits, at most 7, are padding.
     pub(super) fn new(code: &'a [u8], unused: u8) -> Self {
         RunReader { code, at: 0, end: (code.len() * 8).saturating_sub(usize::from(unused)) }
     }
 
-    /// The next length, which is never 0; `None` at the end; an error where the end cuts a length.
+    /// The next length, which is never 0. Returns `None` at the end, and an error if the length is truncated.
     pub(super) fn next(&mut self) -> Option<Result<u64, ()>> {
         if self.at >= self.end {
             return None;

@@ -1,4 +1,4 @@
-//! A bitmap's way out.
+//! Encodes a bitmap for sending.
 
 use std::ops::Range;
 
@@ -8,39 +8,40 @@ use crate::block::BITS_MAX;
 use crate::dialect::BITMAP_PACKET_MAX;
 use crate::{DataPacket, Dialect};
 
-/// The only code for run lengths that there is, in the lowest bits of the first byte.
+/// The only defined run-length encoding. It is stored in the low bits of the first byte.
 pub(super) const RUN_LENGTHS: u8 = 2;
-/// The first run is of set bits.
+/// The first run consists of set bits.
 pub(super) const FIRST_SET: u8 = 0x80;
 
-/// Makes a bitmap's packets, one at a time.
+/// Produces a bitmap's packets, one at a time.
 #[derive(Clone, Debug)]
 pub struct Sender {
     bits: u64,
     at: u64,
     compress: bool,
     packet_max: usize,
-    /// The last packet was a plain one: an empty one has to end the bitmap.
+    /// The last packet was plain, so an empty one must end the bitmap.
     open: bool,
 }
 
 impl Sender {
-    /// For a bitmap of so many bits; `compress` is the option use-rle. `None` for more bits than any device has.
+    /// Creates an encoder for a bitmap of `bits` bits. `compress` is the option use-rle. `None` if `bits` exceeds the largest
+    /// device.
     pub fn new(dialect: &Dialect, bits: u64, compress: bool) -> Option<Sender> {
         let compress = compress && dialect.version.get() >= 90;
         let packet_max = dialect.bitmap_bytes_max();
         (bits <= BITS_MAX).then_some(Sender { bits, at: 0, compress, packet_max, open: bits == 0 })
     }
 
-    /// Runs that end up to here are not asked for again.
+    /// Runs that end at or before this bit will not be requested again.
     pub const fn done(&self) -> u64 {
         self.at / 64 * 64
     }
 
-    /// Writes the payload of the next packet to `out`; `None` after the last one.
+    /// Writes the next packet's payload to `out`. Returns `None` after the last packet.
     ///
-    /// `next_set` says which is the first run of set bits that ends after the given one. It may begin before it, and is asked for the same
-    /// places again where another form of the packet says more.
+    /// `next_set` returns the first run of set bits that ends after the given bit. The run may start before that bit. The same
+    /// positions are queried again if the other packet format is more compact.
     pub fn fill(
         &mut self,
         out: &mut [u8; BITMAP_PACKET_MAX],
@@ -66,7 +67,7 @@ impl Sender {
         Some(DataPacket::Bitmap(self.words(&mut out[..self.packet_max], &mut next) as u32))
     }
 
-    /// As many runs as fit; `None`, and nothing is taken, where words would say more in so many bytes.
+    /// Encodes as many runs as fit. Returns `None`, without advancing, if plain words would be more compact.
     fn run_lengths(
         &mut self,
         out: &mut [u8],
@@ -96,7 +97,7 @@ impl Sender {
         Some(1 + len)
     }
 
-    /// As many words as fit, from the one on that the next bit is in.
+    /// Encodes as many plain words as fit, starting with the one that contains the next bit.
     fn words(&mut self, out: &mut [u8], next: &mut impl FnMut(u64) -> Option<Range<u64>>) -> usize {
         let start = self.at / 64 * 64;
         let words = (self.bits - start).div_ceil(64).min(out.len() as u64 / 8);

@@ -9,41 +9,41 @@ use crate::state::BadState;
 use crate::version::SYNC_PARAM89;
 use crate::{Command, Dialect, Digest, Extent, Frame, Socket, State, StateChange, Uuid, Uuids, WireError};
 
-/// A packet of the data socket. Data and bitmaps follow it; they are not part of the value. What is large and rare is in a box, so
-/// that the others are quickly moved.
+/// A packet of the data socket. Its data or bitmap payload follows it and is not part of the value. Large, rare variants are
+/// boxed, so that the others are cheap to move.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataPacket {
     /// A write.
     Data(DataHead),
-    /// The answer to [`DataPacket::DataRequest`].
+    /// The reply to [`DataPacket::DataRequest`].
     DataReply(DataHead),
-    /// The answer to [`DataPacket::RsDataRequest`], and to a [`DataPacket::CsumRsRequest`] whose block differs.
+    /// The reply to [`DataPacket::RsDataRequest`], and to a [`DataPacket::CsumRsRequest`] whose block differs.
     RsDataReply(DataHead),
-    /// The end of an epoch. It is one of the connection, whatever the volume of its writes.
+    /// The end of an epoch. Epochs belong to the connection and span all volumes.
     Barrier(BarrierId),
-    /// So many bytes of bitmap; none at the end.
+    /// This many bytes of plain bitmap. 0 ends the bitmap.
     Bitmap(u32),
-    /// So many bytes of run lengths.
+    /// This many bytes of run-length encoded bitmap.
     CompressedBitmap(u32),
-    /// Nothing more comes soon: start what waits.
+    /// No more requests follow soon, so start the queued ones.
     UnplugRemote,
-    /// A read by a side without a disk.
+    /// A read by a diskless node.
     DataRequest(BlockRequest),
-    /// A block for a resync, please.
+    /// Requests a block for a resync.
     RsDataRequest(BlockRequest),
-    /// The same; a hole may be answered by [`DataPacket::RsDeallocated`].
+    /// Requests a block for a resync. The reply for a hole may be [`DataPacket::RsDeallocated`].
     RsThinReq(BlockRequest),
-    /// The same, unless its digest is the one that follows the fields.
+    /// Requests a block for a resync, unless it matches the digest that follows the fields.
     CsumRsRequest(BlockRequest),
-    /// The digest of a block for online verify, please.
+    /// Requests a block's digest for an online verify.
     OvRequest(BlockRequest),
-    /// It; the digest follows the fields.
+    /// The reply to `OvRequest`. The digest follows the fields.
     OvReply(BlockRequest),
-    /// How to resync and verify. Its number depends on the version.
+    /// The resync and verify parameters. The packet's number depends on the version.
     SyncParam(Box<SyncParam>),
-    /// What both sides have to want alike; once, before anything about devices.
+    /// The settings that must match on both nodes. Sent once, before any packet about a device.
     Protocol(Box<ProtocolSettings>),
-    /// The same, changed while connected.
+    /// A change of those settings while connected.
     ProtocolUpdate(Box<ProtocolSettings>),
     /// A device's generations.
     Uuids(Uuids),
@@ -51,27 +51,27 @@ pub enum DataPacket {
     Sizes(Sizes),
     /// A device's state.
     State(State),
-    /// The generation that the target of a resync has while it runs.
+    /// The generation that a resync's target has while the resync runs.
     SyncUuid(Uuid),
-    /// Authentication: this, please.
+    /// An authentication challenge.
     AuthChallenge(Box<Challenge>),
-    /// Authentication: the answer.
+    /// The response to an authentication challenge.
     AuthResponse(Box<Digest>),
-    /// May a device's state change?
+    /// Requests a change of a device's state.
     StateChgReq(StateChange),
-    /// May the state of the connection change, or that of all its devices?
+    /// Requests a change of the connection's state, or that of all its devices.
     ConnStChgReq(StateChange),
-    /// A measurement.
+    /// A latency probe.
     DelayProbe(DelayProbe),
-    /// This was written and not sent.
+    /// This extent was written but not sent.
     OutOfSync(Extent),
-    /// The answer to [`DataPacket::RsThinReq`] for what reads as zeros.
+    /// The reply to [`DataPacket::RsThinReq`] for an extent that reads as zeroes.
     RsDeallocated(Extent),
     /// A discard.
     Trim(Covering),
-    /// Zeros.
+    /// Writes zeroes.
     Zeroes(Covering),
-    /// One logical block of so many bytes, which follows, again and again.
+    /// Fills the extent by repeating one logical block of this size, which follows as the payload.
     WriteSame(Covering, u32),
 }
 
@@ -85,10 +85,10 @@ fn change(read: &mut Reader<'_>) -> Result<StateChange, WireError> {
 }
 
 impl DataPacket {
-    /// Reads the bytes between header and payload: [`Frame::head_len`] many.
+    /// Decodes the [`Frame::head_len`] bytes between the header and the payload.
     ///
     /// # Errors
-    /// For fields with values that they cannot have.
+    /// A field has an invalid value.
     #[inline]
     pub fn decode(dialect: &Dialect, frame: &Frame, head: &[u8]) -> Result<DataPacket, WireError> {
         given(frame, head)?;
@@ -151,7 +151,7 @@ impl DataPacket {
         })
     }
 
-    /// What the packet is.
+    /// The packet type.
     pub const fn command(&self, dialect: &Dialect) -> Command {
         match self {
             DataPacket::Data(_) => Command::Data,
@@ -188,7 +188,7 @@ impl DataPacket {
         }
     }
 
-    /// Bytes that have to follow the head.
+    /// The size of the payload that must follow the head.
     pub const fn payload(&self) -> u32 {
         match self {
             DataPacket::Data(head) | DataPacket::DataReply(head) | DataPacket::RsDataReply(head) => {
@@ -201,11 +201,11 @@ impl DataPacket {
         }
     }
 
-    /// The bytes before its payload. Data have the digest of the dialect's data-integrity-alg, OV_REPLY and CSUM_RS_REQUEST that
-    /// of their block; the others have none.
+    /// Encodes everything before the payload. For data packets, `digest` is the data-integrity-alg digest. For OV_REPLY and
+    /// CSUM_RS_REQUEST, it is the block's digest. Other packets have none.
     ///
     /// # Errors
-    /// For what was not agreed on, and for sizes that the packet cannot have.
+    /// The packet was not negotiated, or its sizes are invalid.
     #[inline]
     pub fn encode<'h>(
         &self,

@@ -1,86 +1,87 @@
-//! The fields of packets that are about blocks.
+//! The fields of packets that concern blocks.
 
 use crate::block::{BlockId, DpFlags, Extent, Seq};
 use crate::bytes::{Head, Reader};
 use crate::dialect::DISCARD_BYTES_MAX;
 use crate::{Dialect, WireError};
 
-/// A write, or an answer with data. The data follow; the extent has their length.
+/// A write, or a reply with data. The data follows, and has the extent's length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DataHead {
-    /// Where they belong.
+    /// The data's location on the device.
     pub extent: Extent,
-    /// The request, as its sender calls it.
+    /// The requester's ID for the request.
     pub id: BlockId,
-    /// The place in the device's order; 0 in answers.
+    /// The sequence number; 0 in replies.
     pub seq: Seq,
-    /// How a write is to be done; none in answers.
+    /// The write's flags; none in replies.
     pub flags: DpFlags,
 }
 
-/// A discard, zeros, or one block again and again: a write whose length is no length of data.
+/// A discard, a zeroing or a WRITE SAME: a write whose length is not that of its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Covering {
-    /// What it covers.
+    /// The affected range.
     pub extent: Extent,
-    /// The request, as its sender calls it.
+    /// The sender's ID for the request.
     pub id: BlockId,
-    /// The place in the device's order.
+    /// The sequence number.
     pub seq: Seq,
-    /// How it is to be done.
+    /// The write's flags.
     pub flags: DpFlags,
 }
 
-/// A request for data, or for a look at them.
+/// A request for data or for its digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockRequest {
-    /// Which.
+    /// The requested range.
     pub extent: Extent,
-    /// The request, as its sender calls it.
+    /// The sender's ID for the request.
     pub id: BlockId,
 }
 
-/// An answer without data.
+/// A reply without data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockAck {
     /// The extent of the request.
     pub extent: Extent,
     /// The id of the request.
     pub id: BlockId,
-    /// The place in the device's order.
+    /// The sequence number.
     pub seq: Seq,
 }
 
-/// What online verify found.
+/// The result of an online verify comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OvResult {
-    /// Where.
+    /// The compared range.
     pub extent: Extent,
-    /// Whether both sides have the same there.
+    /// Whether both nodes have the same data in it.
     pub equal: bool,
-    /// The place in the device's order.
+    /// The sequence number.
     pub seq: Seq,
 }
 
-/// The end of an epoch: writes before it are done before writes after it. The id is given back as it came.
+/// The ID of a barrier, which ends an epoch. Writes before it complete before writes after it. The acknowledgement returns the ID
+/// unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct BarrierId(pub [u8; 4]);
 
-/// The answer to a barrier, once the epoch is on stable storage.
+/// The acknowledgement of a barrier, sent once the epoch is on stable storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BarrierAck {
     /// The barrier.
     pub barrier: BarrierId,
-    /// Writes of the epoch, over all volumes.
+    /// The number of writes in the epoch, across all volumes.
     pub writes: u32,
 }
 
-/// A pair of these on both sockets tells how long data wait in buffers.
+/// A latency probe. One on each socket measures how long data waits in buffers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DelayProbe {
-    /// The same on both sockets.
+    /// The probe's number, which is the same on both sockets.
     pub number: u32,
-    /// Microseconds.
+    /// The offset in microseconds.
     pub offset: u32,
 }
 
@@ -201,7 +202,7 @@ impl DelayProbe {
     }
 }
 
-/// An extent alone: sector, size and padding.
+/// Decodes a bare extent: sector, size and padding.
 pub(super) fn decode_extent(read: &mut Reader<'_>) -> Result<Extent, WireError> {
     let (sector, bytes) = (read.u64()?, read.u32()?);
     if bytes == 0 {

@@ -9,19 +9,19 @@ use crate::{Command, Dialect, Frame, Socket, WireError};
 /// A packet of the meta socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetaPacket {
-    /// Are you there?
+    /// A keepalive request.
     Ping,
-    /// Yes.
+    /// The reply to a ping.
     PingAck,
     /// Protocol B: the write is in memory.
     RecvAck(BlockAck),
     /// Protocol C: the write is on the disk.
     WriteAck(BlockAck),
-    /// The same; and its blocks are equal on both sides now.
+    /// The write is on the disk, and its blocks are now in sync.
     RsWriteAck(BlockAck),
-    /// Two primaries: a write of the answering side replaced it whole.
+    /// Dual primary: a write of the replying node has completely superseded this one.
     Superseded(BlockAck),
-    /// Two primaries: it met a write of the answering side; send it again.
+    /// Dual primary: the write conflicted with one of the replying node and must be resent.
     RetryWrite(BlockAck),
     /// The write failed.
     NegAck(BlockAck),
@@ -29,27 +29,27 @@ pub enum MetaPacket {
     NegDreply(BlockAck),
     /// The read for a resync failed.
     NegRsDreply(BlockAck),
-    /// The block is the same already. The id is not that of the request.
+    /// The block is already in sync. The ID is not that of the request.
     RsIsInSync(BlockAck),
-    /// The source has no time for it now.
+    /// The source has cancelled the resync request for now.
     RsCancel(BlockAck),
     /// The epoch is on stable storage.
     BarrierAck(BarrierAck),
-    /// The answer to [`crate::DataPacket::StateChgReq`].
+    /// The reply to [`crate::DataPacket::StateChgReq`].
     StateChgReply(StateAnswer),
-    /// The answer to [`crate::DataPacket::ConnStChgReq`].
+    /// The reply to [`crate::DataPacket::ConnStChgReq`].
     ConnStChgReply(StateAnswer),
-    /// What online verify found.
+    /// The result of an online verify comparison.
     OvResult(OvResult),
-    /// A measurement.
+    /// A latency probe.
     DelayProbe(DelayProbe),
 }
 
 impl MetaPacket {
-    /// Reads the bytes after the header: [`Frame::head_len`] many. Nothing follows them.
+    /// Decodes the [`Frame::head_len`] bytes after the header. Meta packets have no payload.
     ///
     /// # Errors
-    /// For fields with values that they cannot have.
+    /// A field has an invalid value.
     #[inline]
     pub fn decode(frame: &Frame, head: &[u8]) -> Result<MetaPacket, WireError> {
         given(frame, head)?;
@@ -80,7 +80,7 @@ impl MetaPacket {
         })
     }
 
-    /// What the packet is.
+    /// The packet type.
     pub const fn command(&self) -> Command {
         match self {
             MetaPacket::Ping => Command::Ping,
@@ -103,10 +103,10 @@ impl MetaPacket {
         }
     }
 
-    /// All its bytes.
+    /// Encodes the whole packet.
     ///
     /// # Errors
-    /// For what was not agreed on.
+    /// The packet was not negotiated.
     #[inline]
     pub fn encode<'h>(
         &self,

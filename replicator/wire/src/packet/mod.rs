@@ -1,4 +1,4 @@
-//! Packets as values: what each of them says, from bytes and back.
+//! Packets as typed values, with their encoding and decoding.
 
 mod data;
 mod io;
@@ -17,7 +17,7 @@ pub use io::{BarrierAck, BarrierId, BlockAck, BlockRequest, Covering, DataHead, 
 pub use meta::MetaPacket;
 pub use setup::{ConnectFlags, Controller, ProtocolSettings, QueueLimits, Sizes, SizesFlags, SyncParam};
 
-/// A head that has to be as long as its frame says.
+/// Checks that a head has the length that its frame announces.
 fn given(frame: &Frame, head: &[u8]) -> Result<(), WireError> {
     if head.len() == frame.head_len() {
         return Ok(());
@@ -25,7 +25,7 @@ fn given(frame: &Frame, head: &[u8]) -> Result<(), WireError> {
     Err(WireError::Given { command: frame.command, given: head.len(), expected: frame.head_len() })
 }
 
-/// Puts the digest after what was written, and the header before it.
+/// Appends the digest and writes the header.
 #[inline]
 fn finish<'h>(
     head: &'h mut Head,

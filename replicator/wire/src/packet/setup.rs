@@ -1,4 +1,4 @@
-//! The fields of packets that introduce a connection and its devices.
+//! The fields of the packets that set up a connection and its devices.
 
 use crate::bytes::{Head, Reader};
 use crate::codes::flags;
@@ -9,22 +9,22 @@ use crate::version::{BIG_HEADER, INTEGRITY, SYNC_PARAM89};
 use crate::{Dialect, Features, Sector, WireError};
 
 flags! {
-    /// What a side wants of this connection alone.
+    /// Flags that apply only to this connection.
     ConnectFlags: u32 {
-        /// Its data may be discarded.
+        /// The sender's data may be discarded.
         DISCARD_MY_DATA = 1;
-        /// Both sides say what they would do, and do nothing.
+        /// Both nodes only report what they would do.
         DRY_RUN = 2;
-        /// Two primaries are allowed for a migration alone: where the other side does not know of it, that is over. DRBD does not look
-        /// at it.
+        /// Two primaries are allowed only for a migration. The allowance ends if the other node does not have it. DRBD ignores
+        /// this flag.
         LENT = 0x4000_0000;
     }
 }
 
-/// What both sides have to want alike.
+/// The settings that must match on both nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProtocolSettings {
-    /// When a write counts as done.
+    /// When a write completes.
     pub protocol: Protocol,
     /// after-sb-0pri.
     pub after_sb_0pri: AfterSb0pri,
@@ -32,18 +32,18 @@ pub struct ProtocolSettings {
     pub after_sb_1pri: AfterSb1pri,
     /// after-sb-2pri.
     pub after_sb_2pri: AfterSb2pri,
-    /// Wishes for this connection.
+    /// The flags for this connection.
     pub flags: ConnectFlags,
     /// allow-two-primaries.
     pub two_primaries: bool,
-    /// data-integrity-alg. The digests before the sender's data are made with it.
+    /// data-integrity-alg, which the sender uses for the digests before its data.
     pub integrity: AlgorithmName,
 }
 
-/// How a resync runs, and what verify and resync compare by. Both sides take over what the other one says.
+/// The resync parameters, and the digests for verify and resync. Each node adopts what the other sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SyncParam {
-    /// resync-rate, KiB a second.
+    /// resync-rate, in KiB per second.
     pub resync_rate: u32,
     /// verify-alg; from version 88 on.
     pub verify: AlgorithmName,
@@ -53,7 +53,7 @@ pub struct SyncParam {
     pub controller: Controller,
 }
 
-/// Numbers of the resync controller.
+/// The parameters of the resync controller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Controller {
     /// c-plan-ahead, tenths of a second; 0: no controller.
@@ -62,18 +62,18 @@ pub struct Controller {
     pub delay_target: u32,
     /// c-fill-target, sectors.
     pub fill_target: u32,
-    /// c-max-rate, KiB a second.
+    /// c-max-rate, in KiB per second.
     pub max_rate: u32,
 }
 
 flags! {
-    /// How a size came to be.
+    /// The flags of a SIZES packet.
     SizesFlags: u16 {
-        /// The user forces it.
+        /// The user forced this size.
         FORCED = 1;
-        /// What was added counts as equal on both sides.
+        /// The added space is assumed to be identical on both nodes.
         NO_RESYNC = 2;
-        /// The sender takes requests for sectors of 512 bytes, whatever its disk has. Only sent to Plinth.
+        /// The sender accepts requests for 512-byte sectors, whatever its disk's sector size. Only sent to Plinth.
         ANY_SECTOR_SIZE = 0x4000;
     }
 }
@@ -81,40 +81,40 @@ flags! {
 /// The sizes of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
-    /// The disk has so many sectors for data; 0 without a disk.
+    /// The size of the disk's data area, or 0 if the sender is diskless.
     pub disk: Sector,
-    /// The user wants so many; 0: as many as there are.
+    /// The user's size limit, or 0 for none.
     pub user: Sector,
-    /// The device has so many now; 0 asks the peer for its sizes.
+    /// The device's current size. 0 asks the peer to send its sizes.
     pub current: Sector,
-    /// Bytes of the largest request that the disk takes.
+    /// The largest request that the disk accepts, in bytes.
     pub max_request: u32,
     /// Sent as 0 and not used.
     pub queue_order: u16,
-    /// How it came to be.
+    /// The flags.
     pub flags: SizesFlags,
-    /// More about the disk's queue; where the feature WSAME was agreed on.
+    /// The disk's queue limits, if the feature WSAME was negotiated.
     pub limits: QueueLimits,
 }
 
-/// Limits of a disk's queue. A side without a disk takes over its peer's.
+/// The limits of a disk's queue. A diskless node adopts its peer's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueLimits {
-    /// Bytes of a physical block.
+    /// The physical block size in bytes.
     pub physical_block: u32,
-    /// Bytes of a logical block.
+    /// The logical block size in bytes.
     pub logical_block: u32,
-    /// The first physical block begins so many bytes before the first logical one.
+    /// How many bytes the first physical block starts before the first logical one.
     pub alignment: u32,
-    /// Bytes of the smallest request that is quick.
+    /// The smallest efficient request size in bytes.
     pub io_min: u32,
-    /// Bytes of the best request; 0: any.
+    /// The optimal request size in bytes, or 0 for any.
     pub io_opt: u32,
-    /// It can discard.
+    /// The disk supports discard.
     pub discard: bool,
-    /// What was discarded reads as zeros.
+    /// Discarded blocks read as zeroes.
     pub discard_zeroes: bool,
-    /// It takes WSAME.
+    /// The disk supports WSAME.
     pub write_same: bool,
 }
 
@@ -159,7 +159,7 @@ fn yes(read: &Reader<'_>, field: &'static str, value: u32) -> Result<bool, WireE
     }
 }
 
-/// The name that is the rest of a packet.
+/// Decodes a name that fills the rest of the packet.
 fn name(read: &mut Reader<'_>, field: &'static str) -> Result<Option<AlgorithmName>, WireError> {
     let bytes = read.rest();
     let first = bytes.first().copied().unwrap_or_default();
@@ -167,7 +167,7 @@ fn name(read: &mut Reader<'_>, field: &'static str) -> Result<Option<AlgorithmNa
     name.map(Some).ok_or_else(|| read.bad(field, first, "up to 63 printable characters and a zero"))
 }
 
-/// A name in 64 bytes.
+/// Decodes a name in a 64-byte field.
 fn name_field(read: &mut Reader<'_>, field: &'static str) -> Result<AlgorithmName, WireError> {
     let bytes: [u8; NAME_BYTES_MAX] = read.array()?;
     let name = AlgorithmName::decode(&bytes);

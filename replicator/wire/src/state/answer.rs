@@ -1,6 +1,6 @@
-//! Answers to requests to change a state.
+//! Replies to state change requests.
 
-/// What became of a request to change a state. DRBD 9 has more of them than 8.4: an unknown one is a refusal like any other.
+/// The result of a state change request. DRBD 9 has more codes than 8.4, and an unknown one is treated as an ordinary refusal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct StateAnswer(pub i32);
 
@@ -13,27 +13,27 @@ macro_rules! answers {
 }
 
 answers! {
-    /// It was so before.
+    /// The state was already as requested.
     NOTHING_TO_DO = 2;
-    /// Yes.
+    /// The request was granted.
     GRANTED = 1;
-    /// No, without a reason.
+    /// The request was refused without a reason.
     REFUSED = 0;
     /// A second primary is not allowed.
     TWO_PRIMARIES = -1;
-    /// There would be a primary without current data.
+    /// A primary would have no access to up-to-date data.
     NO_UP_TO_DATE_DISK = -2;
-    /// A resync needs a disk on the answering side.
+    /// A resync needs a disk on the replying node.
     NO_LOCAL_DISK = -4;
-    /// A resync needs a disk on the asking side.
+    /// A resync needs a disk on the requesting node.
     NO_REMOTE_DISK = -5;
-    /// A connected disk with current data cannot be outdated.
+    /// A connected disk with up-to-date data cannot be outdated.
     CONNECTED_OUTDATES = -6;
-    /// A primary depends on it.
+    /// A primary may not be disconnected from a peer that is not outdated.
     PRIMARY_NOP = -7;
     /// A resync or a verify is running.
     RESYNC_RUNNING = -8;
-    /// There is no connection to end.
+    /// There is no connection to close.
     ALREADY_STANDALONE = -9;
     /// The peer refused.
     FAILED_BY_PEER = -10;
@@ -45,24 +45,24 @@ answers! {
     NO_NET_CONFIG = -13;
     /// No verify-alg is configured.
     NO_VERIFY_ALG = -14;
-    /// That needs a connection.
+    /// The change needs a connection.
     NEED_CONNECTION = -15;
-    /// The disk is worth less than Outdated already.
+    /// The disk state is already lower than Outdated.
     LOWER_THAN_OUTDATED = -16;
-    /// The peer's version does not have it.
+    /// The peer's version does not support the change.
     NOT_SUPPORTED = -17;
-    /// Something else is changing: ask again after it.
+    /// Another change is in progress. Retry afterwards.
     IN_TRANSIENT_STATE = -18;
-    /// Both sides asked at once. Who does not resolve conflicts asks again.
+    /// Both nodes sent a request simultaneously. The node that does not resolve conflicts retries.
     CONCURRENT_CHANGE = -19;
     /// The peer is primary on another volume, and two primaries are not allowed.
     OTHER_VOLUME_PEER_PRIMARY = -20;
-    /// To outdate the peer a connection is needed.
+    /// Outdating the peer needs a connection.
     OUTDATE_WITHOUT_CONNECTION = -21;
 }
 
 impl StateAnswer {
-    /// Whether the state is as it was asked for.
+    /// Whether the state is now as requested.
     pub const fn is_granted(self) -> bool {
         self.0 > 0
     }

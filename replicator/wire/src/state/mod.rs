@@ -1,4 +1,4 @@
-//! Roles, disk states and connection states, the word that carries them, and requests to change them.
+//! Roles, disk states and connection states, the state word that encodes them, and state change requests.
 
 mod answer;
 mod word;
@@ -8,89 +8,89 @@ pub use answer::StateAnswer;
 pub use word::{BadState, State, StateChange};
 
 codes! {
-    /// Whether a node uses the device.
+    /// A node's role for a device.
     Role: u32 {
-        /// The peer was not heard yet.
+        /// The peer has not reported its role yet.
         Unknown = 0, "Unknown";
-        /// It does.
+        /// Applications on the node may use the device.
         Primary = 1, "Primary";
-        /// It keeps a copy alone.
+        /// The node only keeps a copy.
         Secondary = 2, "Secondary";
     }
 }
 
 codes! {
-    /// What a disk is worth. A later one is worth more.
+    /// The state of a disk, in ascending order from worst to best.
     DiskState: u32 {
-        /// There is none.
+        /// No disk is attached.
         Diskless = 0, "Diskless";
-        /// Its metadata are being read.
+        /// The disk's metadata is being read.
         Attaching = 1, "Attaching";
-        /// It failed; it is Diskless once the peer knows.
+        /// The disk has failed. It becomes Diskless once the peer knows.
         Failed = 2, "Failed";
-        /// Attached, while the connection is there: the peer has a word in what it is worth.
+        /// The disk was attached while connected, and its state is being negotiated with the peer.
         Negotiating = 3, "Negotiating";
-        /// Old and new data side by side.
+        /// The disk holds a mixture of old and new data.
         Inconsistent = 4, "Inconsistent";
-        /// Whole, and known to be old.
+        /// The data is consistent but known to be stale.
         Outdated = 5, "Outdated";
-        /// The peer's, while it is away.
+        /// The state of the peer's disk while the peer is disconnected.
         DUnknown = 6, "DUnknown";
-        /// Whole; whether it is old is not known before the peer says so.
+        /// The data is consistent, but only the peer can tell whether it is stale.
         Consistent = 7, "Consistent";
-        /// Whole and current.
+        /// The data is consistent and current.
         UpToDate = 8, "UpToDate";
     }
 }
 
 codes! {
-    /// How far a connection is, or what it does. From WFReportParams on there are sockets.
+    /// The state of a connection, or its current activity. The sockets exist from WFReportParams on.
     ConnectionState: u32 {
-        /// There is none and none is tried.
+        /// Not connected, and not trying to connect.
         StandAlone = 0, "StandAlone";
-        /// On the way to StandAlone.
+        /// In transition to StandAlone.
         Disconnecting = 1, "Disconnecting";
-        /// On the way to the next try.
+        /// In transition to the next attempt.
         Unconnected = 2, "Unconnected";
-        /// It ended since the peer did not answer.
+        /// The connection was lost because the peer did not reply.
         Timeout = 3, "Timeout";
-        /// It ended since nothing could be sent.
+        /// The connection was lost because sending failed.
         BrokenPipe = 4, "BrokenPipe";
-        /// It ended since the network failed.
+        /// The connection was lost because the network failed.
         NetworkFailure = 5, "NetworkFailure";
-        /// It ended since the peer said what made no sense.
+        /// The connection was closed because the peer violated the protocol.
         ProtocolError = 6, "ProtocolError";
-        /// The peer ends it.
+        /// The peer is closing the connection.
         TearDown = 7, "TearDown";
-        /// Both sides look for each other.
+        /// Waiting for a connection to the peer.
         WFConnection = 8, "WFConnection";
-        /// Connected; the peer's devices are not known yet.
+        /// Connected, but the peer has not reported its devices yet.
         WFReportParams = 9, "WFReportParams";
-        /// All is mirrored.
+        /// Connected and replicating.
         Connected = 10, "Connected";
-        /// A full sync from here begins.
+        /// A full sync from this node is starting.
         StartingSyncS = 11, "StartingSyncS";
-        /// A full sync to here begins.
+        /// A full sync to this node is starting.
         StartingSyncT = 12, "StartingSyncT";
-        /// Bitmaps are exchanged; the resync goes to the peer.
+        /// Exchanging bitmaps for a resync to the peer.
         WFBitMapS = 13, "WFBitMapS";
-        /// Bitmaps are exchanged; the resync comes to here.
+        /// Exchanging bitmaps for a resync to this node.
         WFBitMapT = 14, "WFBitMapT";
-        /// The source's new generation is awaited.
+        /// Waiting for the source's new generation.
         WFSyncUUID = 15, "WFSyncUUID";
-        /// A resync goes to the peer.
+        /// Resyncing to the peer.
         SyncSource = 16, "SyncSource";
-        /// A resync comes to here.
+        /// Resyncing from the peer.
         SyncTarget = 17, "SyncTarget";
-        /// Verify, begun here.
+        /// Running a verify that this node started.
         VerifyS = 18, "VerifyS";
-        /// Verify, begun by the peer.
+        /// Running a verify that the peer started.
         VerifyT = 19, "VerifyT";
         /// [`ConnectionState::SyncSource`], paused.
         PausedSyncS = 20, "PausedSyncS";
         /// [`ConnectionState::SyncTarget`], paused.
         PausedSyncT = 21, "PausedSyncT";
-        /// Writes are not sent: the link is full.
+        /// Writes are not sent, because the link is congested.
         Ahead = 22, "Ahead";
         /// The peer is [`ConnectionState::Ahead`].
         Behind = 23, "Behind";
@@ -98,7 +98,7 @@ codes! {
 }
 
 impl ConnectionState {
-    /// The peer's state that belongs to this one.
+    /// The corresponding state on the peer.
     #[must_use]
     pub const fn mirrored(self) -> ConnectionState {
         use ConnectionState as C;

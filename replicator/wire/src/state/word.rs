@@ -1,8 +1,8 @@
-//! The word that carries a state, and requests to change parts of one.
+//! The state word, and requests to change parts of it.
 
 use super::{ConnectionState, DiskState, Role};
 
-/// A field of a state word: its lowest bit, and its bits from there.
+/// A field of the state word: its shift and its mask.
 type Field = (u32, u32);
 const ROLE: Field = (0, 3);
 const PEER: Field = (2, 3);
@@ -24,14 +24,14 @@ const fn put(value: u32, (shift, _): Field) -> u32 {
     value << shift
 }
 
-/// A part of a state word that has no meaning.
+/// An invalid field of a state word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BadState {
-    /// The part.
+    /// The field's name.
     pub field: &'static str,
-    /// What it has.
+    /// Its value.
     pub value: u32,
-    /// What would be right.
+    /// The valid values.
     pub expected: &'static str,
 }
 
@@ -58,7 +58,7 @@ fn connection(word: u32) -> Result<ConnectionState, BadState> {
     })
 }
 
-/// What a side says about a device, from where it stands.
+/// A device's state from one node's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct State {
     /// Its role.
@@ -73,23 +73,23 @@ pub struct State {
     pub peer_disk: DiskState,
     /// I/O is suspended by the user.
     pub suspended: bool,
-    /// Its resync is paused since another one comes first.
+    /// Its resync is paused because another one comes first.
     pub paused_after: bool,
     /// Its resync is paused by the peer.
     pub paused_by_peer: bool,
     /// Its resync is paused by the user.
     pub paused_by_user: bool,
-    /// I/O is suspended since no current data can be reached.
+    /// I/O is suspended because no up-to-date data is accessible.
     pub suspended_no_data: bool,
     /// I/O is suspended until the peer is fenced.
     pub suspended_fencing: bool,
 }
 
 impl State {
-    /// Reads a word. Bits without a meaning are left out.
+    /// Decodes a state word. Undefined bits are ignored.
     ///
     /// # Errors
-    /// Names the first part that says nothing that DRBD knows.
+    /// The error names the first field with a value that DRBD does not define.
     pub fn unpack(word: u32) -> Result<State, BadState> {
         let is = |field| take(word, field) == 1;
         Ok(State {
@@ -107,7 +107,7 @@ impl State {
         })
     }
 
-    /// The word of it.
+    /// Encodes the state word.
     pub const fn pack(self) -> u32 {
         put(self.role.code(), ROLE)
             | put(self.peer.code(), PEER)
@@ -123,7 +123,7 @@ impl State {
     }
 }
 
-/// Parts of a state that a side asks to change: those that are there. In the words of who asks.
+/// A request to change the fields that are `Some`, from the requester's point of view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct StateChange {
     /// Its role.
@@ -141,10 +141,10 @@ pub struct StateChange {
 const CHANGES: u32 = put(3, ROLE) | put(3, PEER) | put(31, CONNECTION) | put(15, DISK) | put(15, PEER_DISK);
 
 impl StateChange {
-    /// Reads a mask and the values below it.
+    /// Decodes a mask and the values that it selects.
     ///
     /// # Errors
-    /// Names a part that is not wholly in the mask, that cannot be asked for, or whose value says nothing.
+    /// The error names a field that is only partly masked, cannot be requested, or has an invalid value.
     pub fn unpack(mask: u32, value: u32) -> Result<StateChange, BadState> {
         if mask & !CHANGES != 0 {
             let expected = "roles, disk states and the connection state alone";
@@ -166,7 +166,7 @@ impl StateChange {
         })
     }
 
-    /// Its mask and its values.
+    /// Encodes the mask and the values.
     pub fn pack(self) -> (u32, u32) {
         let parts = [
             (ROLE, self.role.map(Role::code)),
@@ -181,7 +181,7 @@ impl StateChange {
         })
     }
 
-    /// The same change in the words of the other side.
+    /// The same change from the other node's point of view.
     #[must_use]
     pub fn mirrored(self) -> StateChange {
         StateChange {
