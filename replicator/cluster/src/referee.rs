@@ -22,7 +22,7 @@ pub struct Referee {
     /// When this node lost its lease. `gave_up` records whether it has demoted since.
     suspended: Option<Mono>,
     gave_up: bool,
-    /// See [`Referee::set_two_node`].
+    /// The cluster has two nodes and no third vote. See [`Referee::set_two_node`].
     two_node: bool,
     /// Time of the last check.
     looked: Mono,

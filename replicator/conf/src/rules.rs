@@ -210,7 +210,7 @@ fn resync_after(configuration: &Configuration, findings: &mut Findings) {
                         format!("resync-after {after}: there is no such volume, and nothing is waited for");
                     findings.warn(&setting.place, message);
                 }
-                // One volume may wait for another one of its resource.
+                // A volume may wait for another volume of the same resource.
                 Some(_) if name == resource.name => {}
                 _ => {
                     waits.insert(&resource.name, (name, setting));

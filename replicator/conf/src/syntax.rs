@@ -16,7 +16,7 @@ pub(crate) struct Word {
     pub line: u32,
 }
 
-/// How a word was written.
+/// The lexical form of a word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
     Plain,

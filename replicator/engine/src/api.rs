@@ -269,7 +269,7 @@ impl Resource {
         if is_primary { Role::Primary } else { Role::Secondary }
     }
 
-    /// The peer's role, by the same rule.
+    /// The peer's role: Primary if any of its volumes is primary.
     pub fn peer_role(&self) -> Role {
         let mut roles = self.volumes.iter().map(|v| v.state.peer);
         let first = roles.next().unwrap_or(Role::Unknown);

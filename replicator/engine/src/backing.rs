@@ -19,7 +19,7 @@ use crate::calls::Refused;
 use crate::disk_watch::OpenPath;
 use crate::local_disk::{self, Access};
 
-/// A disk with its metadata.
+/// An opened backing disk with its metadata.
 pub(crate) struct Backing {
     pub attachment: Attachment,
     pub disk: Arc<dyn BlockDevice>,
@@ -27,7 +27,7 @@ pub(crate) struct Backing {
     pub metadata: Arc<dyn BlockDevice>,
     /// The same as `disk`, if that is a local block device or image file.
     pub file: Option<FileDevice>,
-    /// See [`local_disk::open_uncached`].
+    /// The image file without the page cache. See [`local_disk::open_uncached`].
     pub uncached: Option<FileDevice>,
     /// The path of a local disk is monitored while this exists.
     pub open_path: Option<Arc<OpenPath>>,

@@ -24,7 +24,7 @@ pub enum Relation {
     Split,
     /// The nodes diverged from common data long ago.
     SplitLongAgo,
-    /// They never had the same data.
+    /// The nodes never had the same data.
     Unrelated,
 }
 

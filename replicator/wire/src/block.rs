@@ -135,7 +135,7 @@ flags! {
         FUA = 16;
         /// All previously acknowledged writes must be durable before this one starts.
         FLUSH = 32;
-        /// Discard; with [`DpFlags::ZEROES`]: zeros that need no space.
+        /// A discard. With `ZEROES`, zeroes that need not be allocated.
         DISCARD = 64;
         /// Requests a RECV_ACK (protocol B).
         SEND_RECEIVE_ACK = 128;

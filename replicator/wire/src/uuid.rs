@@ -45,11 +45,11 @@ impl fmt::Display for Uuid {
 flags! {
     /// The flags that a node sends with its generations.
     UuidFlags: u64 {
-        /// Its data may be discarded.
+        /// The node's data may be discarded.
         DISCARD_MY_DATA = 1;
         /// The node crashed as primary.
         CRASHED_PRIMARY = 2;
-        /// Its disk is going to be Inconsistent.
+        /// The node's disk is going to be Inconsistent.
         INCONSISTENT = 4;
         /// Both disks are assumed to be identical, so the initial sync is skipped.
         SKIP_INITIAL_SYNC = 8;

@@ -67,13 +67,13 @@ pub enum LogError {
     },
 }
 
-/// What a write does after [`ActivityLog::begin`].
+/// The result of [`ActivityLog::begin`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Begun {
-    /// It proceeds.
+    /// The write proceeds.
     Go,
-    /// It waits until it is [`Granted`].
+    /// The write waits until it is [`Granted`].
     Wait,
 }
 
@@ -134,9 +134,9 @@ struct Pending {
 
 /// Whether a write gets its extents.
 enum Admission {
-    /// They are in the log.
+    /// The extents are already in the log.
     Logged,
-    /// This transaction will add them.
+    /// The current transaction will add the extents.
     Joins,
     /// The transaction is full.
     NextTime,

@@ -40,7 +40,7 @@ pub(super) struct Meeting {
     newcomers: Vec<Newcomer>,
     /// An outgoing connect is in flight.
     connecting: bool,
-    /// When this side connects next.
+    /// When this node connects next.
     connect_at: Mono,
     /// When both connections will have been stable for long enough.
     settled_at: Mono,

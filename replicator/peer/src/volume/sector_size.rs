@@ -68,7 +68,7 @@ impl Volume {
     /// Records the peer's sector size. An error says why the nodes are incompatible.
     pub(super) fn take_sector_size(&mut self, sizes: &Sizes) -> Result<(), String> {
         let peer = sizes.limits.logical_block;
-        // Old protocol versions send none.
+        // Old protocol versions send no sector size.
         if !peer.is_power_of_two() || !(SECTOR_BYTES..=BLOCK_BYTES).contains(&u64::from(peer)) {
             return Ok(());
         }

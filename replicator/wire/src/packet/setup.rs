@@ -56,7 +56,7 @@ pub struct SyncParam {
 /// The parameters of the resync controller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Controller {
-    /// c-plan-ahead, tenths of a second; 0: no controller.
+    /// c-plan-ahead, in tenths of a second. 0 disables the controller.
     pub plan_ahead: u32,
     /// c-delay-target, tenths of a second.
     pub delay_target: u32,
