@@ -1,4 +1,4 @@
-//! targets.conf as people have it, and a target that changes while it is used.
+//! Tests of `tgt-admin` with typical targets.conf files, and of reconfiguring a target that is in use.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub fn register(registry: &mut Registry<'_, '_>) {
     registry.add_on_two_hosts("e2e::target::tgt_admin_skips_dead_file_systems", dead_files);
 }
 
-/// A daemon that keeps its configuration, with the root that it has.
+/// A target daemon that persists its configuration, and its root directory.
 struct Admin<'a> {
     world: &'a World,
     name: &'static str,
@@ -39,7 +39,7 @@ impl<'a> Admin<'a> {
         self.world.scratch.join(self.name).join(path)
     }
 
-    /// `tgt-admin` with these arguments, and `conf` as its file.
+    /// Builds a `tgt-admin` command with `args` that uses `conf` as its targets.conf.
     fn admin(&self, conf: &str, args: &str) -> Result<Run> {
         let file = self.file("targets.conf");
         std::fs::write(&file, conf)?;
@@ -103,7 +103,7 @@ fn no_space(world: &World) -> Result<()> {
     let mut file = std::fs::File::create(&fill)?;
     while std::io::Write::write_all(&mut file, &block).is_ok() {}
     let shown = |admin: &Admin<'_>| Ok::<_, anyhow::Error>(admin.tgtadm("--mode target --op show")?.stdout);
-    // What was begun may have a little room left in its last block.
+    // An existing state file may have a little free space left in its last block.
     let mut refused = None;
     for tid in 2..200 {
         let before = shown(&admin)?;
@@ -121,14 +121,14 @@ fn no_space(world: &World) -> Result<()> {
     admin.target.kill()?;
     admin.target.restart()?;
     ensure!(shown(&admin)? == before, "before:\n{before}\nafter:\n{}", shown(&admin)?);
-    // As long as it is open, it keeps its space.
+    // The file's space is not freed while the file is open.
     drop(file);
     std::fs::remove_file(fill)?;
     ensure!(admin.tgtadm("--mode target --op new --tid 300 -T iqn.2026-11.a:300")?.ok(), "there is space");
     Ok(())
 }
 
-/// The lines of the unit that Debian's package tgt has.
+/// Runs the commands of the systemd unit in Debian's tgt package.
 fn service(world: &World) -> Result<()> {
     let mut admin = Admin::start(world, "service")?;
     let made = "iqn.2026-11.a:made";
@@ -177,7 +177,7 @@ fn excluded(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// The backing file of an attached disk is such a file, once the daemon behind it was killed.
+/// The backing file of an attached disk is on a dead file system once the daemon that serves it has been killed.
 fn dead_files(world: &World) -> Result<()> {
     let admin = Admin::start(world, "dead_files")?;
     let file = admin.file("attached.img");

@@ -1,4 +1,4 @@
-//! The role in packaging/ansible, applied to the empty hosts of a demo. The checks are in tests/ansible/run.
+//! Applies the role in packaging/ansible to the empty hosts of a demo. The checks are in tests/ansible/run.
 
 use interop::packages;
 use interop::target::our_binary;

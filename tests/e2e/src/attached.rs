@@ -1,4 +1,4 @@
-//! Block devices of the machine, the log and the commands around them.
+//! Tests of the host's block devices, the log and the related commands.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::net::{TARGET, portal};
 
 const MIB: u64 = 1 << 20;
 const PORTAL: &str = "10.77.0.1:3260";
-/// How long the kernel's news of a device may take.
+/// The timeout for the kernel's events about a device.
 const NEWS: Duration = Duration::from_secs(30);
 
 /// Registers the cases.
@@ -21,7 +21,7 @@ pub fn register(registry: &mut Registry<'_, '_>) {
     registry.add_on_two_hosts("e2e::initiator::dev_disk_links_follow_the_disk", names);
 }
 
-/// Where a link leads, if it is there.
+/// Returns the target of a symbolic link, if the link exists.
 fn leads_to(link: &Path) -> Option<PathBuf> {
     std::fs::read_link(link).ok().and_then(|_| std::fs::canonicalize(link).ok())
 }
@@ -42,7 +42,7 @@ fn names(world: &World) -> Result<()> {
         ensure!(leads_to(Path::new(name)).as_ref() == Some(&disk.device), "{name} is not {disk:?}");
     }
 
-    // A partition that is made later has names, too. Which tables of partitions a kernel reads differs: it is told of this one.
+    // A partition created later also gets links. Kernels differ in the partition tables they support, so add it explicitly.
     Run::new("addpart").arg(&disk.device).args(["1", "2048", "2048"]).success()?;
     let part = PathBuf::from(format!("{}-part1", by_path.display()));
     until(NEWS, "the partition's name", || Ok(leads_to(&part)))?;

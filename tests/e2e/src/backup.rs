@@ -1,4 +1,4 @@
-//! Backups and restores of one machine's volumes. Those of a cluster are with its GFS2.
+//! Tests of backing up and restoring one host's volumes. Cluster backups are covered by the cluster's GFS2 tests.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -23,7 +23,7 @@ const MIB: usize = 1 << 20;
 const PATIENCE: Duration = Duration::from_secs(120);
 const IQN: &str = "iqn.2026-12.org.plinth.e2e:backup";
 
-/// A backup to standard output, which goes no further than it is read.
+/// A backup to standard output, which advances only as fast as the test reads it.
 pub struct Stream {
     command: Guard,
     pipe: File,
@@ -31,7 +31,7 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// `plinth backup WORDS -`, with its files in `dir`.
+    /// Starts `plinth backup WORDS -`, with its files in `dir`.
     pub fn start(node: &Node, dir: &Path, words: &str) -> Result<Stream> {
         let (fifo, log) = (dir.join("stream"), dir.join("stream.log"));
         rustix::fs::mkfifoat(CWD, &fifo, Mode::RUSR | Mode::WUSR)?;
@@ -54,21 +54,22 @@ impl Stream {
         Ok(poll(&mut [PollFd::new(&self.pipe, PollFlags::IN)], Some(&limit))? > 0)
     }
 
-    /// Waits until its moment is over.
+    /// Waits until the backup has captured its point in time and the image starts to arrive.
     pub fn taken(mut self) -> Result<Stream> {
         until(PATIENCE, "the image begins", || Ok(self.has_more(500)?.then_some(())))?;
         ensure!(self.command.runs(), "the backup has ended: {}", fs::read_to_string(&self.log)?);
         Ok(self)
     }
 
-    /// kill -9, as soon as it has a process that freezes; or just after that, where the machine is too busy to see it.
+    /// Sends SIGKILL as soon as the backup has spawned its freeze process, or just afterwards if the host is too busy to observe
+    /// it.
     pub fn kill_at_freeze(self) -> Result<()> {
         let children = format!("/proc/{0}/task/{0}/children", self.command.pid());
         while fs::read(&children)?.is_empty() && !self.has_more(1)? {}
         Ok(())
     }
 
-    /// Whether it has succeeded, what it said, and what it wrote.
+    /// Returns whether the backup succeeded, its log and its image.
     fn end(mut self) -> Result<(bool, String, Vec<u8>)> {
         let mut image = Vec::new();
         self.pipe.read_to_end(&mut image)?;
@@ -82,7 +83,7 @@ impl Stream {
         Ok(image)
     }
 
-    /// Demands that it fails with these words, before it has written so many bytes.
+    /// Asserts that the backup fails with a message containing `words`, and writes fewer than `bytes` bytes.
     pub fn fails(self, words: &str, bytes: usize) -> Result<()> {
         let (is_made, said, image) = self.end()?;
         ensure!(!is_made && said.contains(words), "no failure with {words:?}: {said}");
@@ -91,7 +92,7 @@ impl Stream {
     }
 }
 
-/// A node with the group `data`. Its commands run in `dir`.
+/// A node with the volume group `data`. Its commands run in `dir`.
 struct Machine {
     node: Node,
     dir: PathBuf,
@@ -113,7 +114,7 @@ impl Machine {
         Ok(machine)
     }
 
-    /// A line of the shell's, in which `$0` is our binary.
+    /// Runs a shell command line in which `$0` is the Plinth binary.
     fn run(&self, line: &str) -> Result<Output> {
         self.node.command("sh").args(["-c", line]).arg(our_binary()?).dir(&self.dir).limit(PATIENCE).output()
     }
@@ -153,7 +154,7 @@ impl Machine {
     }
 }
 
-/// A mount that ends with this.
+/// A mount that is unmounted on drop.
 struct Mounted(PathBuf);
 
 impl Mounted {
@@ -164,7 +165,7 @@ impl Mounted {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        // As a rule it is not frozen.
+        // The file system is normally not frozen, so this usually fails.
         let _ = Run::new("fsfreeze").arg("-u").arg(&self.0).output();
         if let Err(error) = Run::new("umount").arg(&self.0).success() {
             eprintln!("{error:#}");
@@ -172,7 +173,7 @@ impl Drop for Mounted {
     }
 }
 
-/// What is not synced is in the image, what comes later is not; the freeze outlives no command.
+/// Checks that the image contains unsynced data but no later writes, and that a freeze never outlives its command.
 fn file_system(world: &World, kind: &str, (mib, check): (u32, &str)) -> Result<()> {
     let machine = Machine::start(world, &format!("backup-{kind}"))?;
     machine.ok(&format!("lvcreate -y -L {mib}M -n home data"))?;
@@ -208,7 +209,7 @@ fn file_system(world: &World, kind: &str, (mib, check): (u32, &str)) -> Result<(
     Ok(fs::remove_file(machine.dir.join("image"))?)
 }
 
-/// A unit that an initiator overwrites, and that grows and gets a snapshot meanwhile.
+/// Backs up a LUN while an initiator overwrites it, and while its volume is extended and snapshotted.
 fn unit(machine: &Machine) -> Result<()> {
     for words in [
         "lvcreate -y -L 16M -n lun data",
@@ -239,7 +240,7 @@ fn unit(machine: &Machine) -> Result<()> {
     machine.is_cleared()
 }
 
-/// A command that goes away after 2 MiB: nobody gets the volume until then, and what is left does not look whole.
+/// A restore client disconnects after 2 MiB. The volume must be unavailable until then, and must not look complete afterwards.
 fn broken_off(machine: &Machine) -> Result<()> {
     let name = json!({ "group": "data", "volume": "idle" });
     let wish = json!({ "name": name, "bytes": 20 * MIB, "create": false, "verify": null, "is_trial": false });
@@ -257,7 +258,7 @@ fn broken_off(machine: &Machine) -> Result<()> {
     machine.sh("cmp -n 1M half /dev/zero && ! cmp -n 2M half /dev/zero").map(drop)
 }
 
-/// With the image of [`unit`].
+/// Checks the refusals, using the image created by [`unit`].
 fn refusals(machine: &Machine) -> Result<()> {
     let _small = Tmpfs::mount(&machine.dir.join("small"), 1)?;
     machine.ok("lvcreate -an -Zn -L 20M -n idle data")?;

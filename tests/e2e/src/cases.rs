@@ -1,4 +1,4 @@
-//! What a user lives through: restarts, lost links, full disks, growing disks, several portals.
+//! Tests of everyday events: restarts, link outages, full disks, growing disks and multiple portals.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -40,7 +40,7 @@ fn portals(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// What tgtadm shows, without the sessions of the moment.
+/// Returns the output of `tgtadm --op show` without the current sessions.
 fn shown(target: &Target) -> Result<String> {
     let output = target.admin_output(&["--mode", "target", "--op", "show"])?;
     ensure!(output.ok(), "{}", output.text());
@@ -105,12 +105,12 @@ fn configuration(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// The block that is written as number `n`.
+/// Returns the contents of block `n`.
 fn block(n: u32) -> Vec<u8> {
     n.to_be_bytes().iter().copied().cycle().take(4096).collect()
 }
 
-/// Writes and syncs one block after the other until the target is killed, three times over.
+/// Writes and syncs consecutive blocks until the target is killed, for three rounds.
 fn synced(world: &World) -> Result<()> {
     let mut target = world.target("synced", &[portal(TARGET)], 64 * MIB, "")?;
     let mut from = 0;
@@ -121,7 +121,7 @@ fn synced(world: &World) -> Result<()> {
             client.settle(1)?;
             std::thread::scope(|scope| {
                 let writer = scope.spawn(|| -> Result<()> {
-                    // Ends with an error when the target is killed: that is the case.
+                    // The loop is expected to fail when the target is killed.
                     for n in from.. {
                         client.write(1, n * 8, &block(n))?.good()?;
                         client.sync(1)?.good()?;
@@ -154,7 +154,7 @@ fn synced(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// The same initiator name and ISID logs in again and finds its data and its unit.
+/// After a restart, a login with the same initiator name and ISID finds the same data and LUN identity.
 fn goes_on(world: &World) -> Result<()> {
     let mut target = world.target("goes-on", &[portal(TARGET)], 64 * MIB, "")?;
     world.net.inside(|| {
@@ -183,7 +183,7 @@ fn link(world: &World) -> Result<()> {
         client.write(1, 0, &block(1))?.good()?;
         world.net.link(false)?;
         std::thread::scope(|scope| -> Result<()> {
-            // Sent into the cut; TCP carries it once the link is back.
+            // The write is sent while the link is down. TCP delivers it once the link is back.
             let write = scope.spawn(|| -> Result<()> { client.write(1, 8, &block(2))?.good().map(drop) });
             std::thread::sleep(Duration::from_secs(3));
             ensure!(!write.is_finished(), "a write was answered over a cut link");
@@ -225,7 +225,7 @@ fn full_disk(world: &World) -> Result<()> {
             after == vec![0; 4096] || after == block(written),
             "the refused block is neither old nor new"
         );
-        // UNMAP of the first 4 MiB makes room.
+        // UNMAP of the first 4 MiB frees space.
         let mut list = [0; 24];
         list[1] = 22;
         list[3] = 16;

@@ -1,4 +1,4 @@
-//! An initiator of bare bytes: small enough to say anything to a target, also what no proper initiator would.
+//! A minimal byte-level initiator that can send anything to a target, including PDUs that no conforming initiator would send.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 
-/// Data that one Data-Out or immediate data carries at most: the default of MaxRecvDataSegmentLength.
+/// The maximum length of a Data-Out PDU's data or of immediate data: the default of MaxRecvDataSegmentLength.
 const SEGMENT_BYTES: usize = 8192;
 
 const NOP_OUT: u8 = 0x00;
@@ -33,7 +33,7 @@ pub struct Pdu {
 }
 
 impl Pdu {
-    /// An empty one.
+    /// Creates a PDU without data.
     pub fn new(opcode: u8, flags: u8) -> Self {
         let mut head = [0; 48];
         head[0] = opcode;
@@ -41,13 +41,13 @@ impl Pdu {
         Self { head, data: Vec::new() }
     }
 
-    /// Puts a number at a place of the header.
+    /// Sets the 32-bit header field at offset `at`.
     pub fn set(mut self, at: usize, value: u32) -> Self {
         self.head[at..at + 4].copy_from_slice(&value.to_be_bytes());
         self
     }
 
-    /// The number at a place of the header.
+    /// Returns the 32-bit header field at offset `at`.
     pub fn get(&self, at: usize) -> u32 {
         u32::from_be_bytes([self.head[at], self.head[at + 1], self.head[at + 2], self.head[at + 3]])
     }
@@ -57,7 +57,7 @@ impl Pdu {
         self.head[0] & 0x3f
     }
 
-    /// On the wire.
+    /// Encodes the PDU in wire format.
     pub fn bytes(&self) -> Vec<u8> {
         let mut head = self.head;
         let length = u32::try_from(self.data.len()).unwrap_or(u32::MAX).to_be_bytes();
@@ -69,26 +69,26 @@ impl Pdu {
     }
 }
 
-/// How a command ended.
+/// The result of a command.
 #[derive(Debug)]
 pub struct Answer {
     /// The SCSI status.
     pub status: u8,
-    /// Sense key, additional sense code and qualifier, if there is sense.
+    /// The sense key, additional sense code and qualifier, if there is sense data.
     pub sense: Option<(u8, u8, u8)>,
-    /// What was read.
+    /// The data that was read.
     pub data: Vec<u8>,
 }
 
 impl Answer {
-    /// Demands status GOOD.
+    /// Returns the data, or an error if the status is not GOOD.
     pub fn good(self) -> Result<Vec<u8>> {
         ensure!(self.status == 0, "status {:#04x}, sense {:02x?}", self.status, self.sense);
         Ok(self.data)
     }
 }
 
-/// A session of one connection.
+/// A session with one connection.
 pub struct Client {
     stream: TcpStream,
     cmd_sn: u32,
@@ -97,7 +97,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects, and no more.
+    /// Connects without logging in.
     pub fn connect(to: SocketAddr) -> Result<Self> {
         let stream = TcpStream::connect_timeout(&to, Duration::from_secs(5))
             .with_context(|| format!("connecting to {to}"))?;
@@ -107,14 +107,14 @@ impl Client {
         Ok(Self { stream, cmd_sn: 1, stat_sn: 0, tag: 1 })
     }
 
-    /// Connects and logs in. `initiator` also picks the ISID, so that each is a session of its own.
+    /// Connects and logs in. `initiator` also determines the ISID, so each value gets its own session.
     pub fn login(to: SocketAddr, initiator: u32, target: &str) -> Result<Self> {
         let id = initiator.to_be_bytes();
         let name = format!("iqn.2026-11.org.plinth.e2e:{initiator}");
         Self::login_as(to, &name, [0x80, id[0], id[1], id[2], 0, id[3]], target)
     }
 
-    /// The same as any initiator port.
+    /// Connects and logs in with the given initiator name and ISID.
     pub fn login_as(to: SocketAddr, name: &str, isid: [u8; 6], target: &str) -> Result<Self> {
         let mut client = Self::connect(to)?;
         let keys = [
@@ -141,7 +141,7 @@ impl Client {
         Ok(client)
     }
 
-    /// One login request that asks for the next stage, and its answer.
+    /// Sends one login request that asks for the next stage, and checks the response.
     fn login_step(&mut self, isid: [u8; 6], flags: u8, keys: &[(&str, &str)]) -> Result<()> {
         let mut pdu =
             Pdu::new(LOGIN | IMMEDIATE, flags).set(16, 1).set(24, self.cmd_sn).set(28, self.stat_sn);
@@ -160,7 +160,7 @@ impl Client {
         Ok(())
     }
 
-    /// Sends bytes as they are.
+    /// Sends raw bytes.
     pub fn send_bytes(&mut self, bytes: &[u8]) -> Result<()> {
         self.stream.write_all(bytes).context("sending")
     }
@@ -175,12 +175,12 @@ impl Client {
         &self.stream
     }
 
-    /// The number of the next command.
+    /// The CmdSN of the next command.
     pub fn cmd_sn(&self) -> u32 {
         self.cmd_sn
     }
 
-    /// The next PDU.
+    /// Receives the next PDU.
     pub fn receive(&mut self) -> Result<Pdu> {
         let mut head = [0; 48];
         self.stream.read_exact(&mut head).context("receiving a header")?;
@@ -190,14 +190,14 @@ impl Client {
         self.stream.read_exact(&mut data).context("receiving data")?;
         data.truncate(length);
         let pdu = Pdu { head, data };
-        // Every response but R2T, and Data-In without status, carries a StatSN that we acknowledge.
+        // Every response except R2T and Data-In without status carries a StatSN that must be acknowledged.
         if pdu.opcode() != R2T && (pdu.opcode() != DATA_IN || head[1] & 1 != 0) {
             self.stat_sn = pdu.get(24).wrapping_add(1);
         }
         Ok(pdu)
     }
 
-    /// Sends a command; its tag. Up to 8 KiB of `out` go as immediate data.
+    /// Sends a command and returns its task tag. Up to 8 KiB of `out` are sent as immediate data.
     pub fn start(&mut self, lun: u8, cdb: &[u8], out: &[u8], read_bytes: u32) -> Result<u32> {
         self.tag = self.tag.wrapping_add(1);
         let flags = 0x81 | if out.is_empty() { 0 } else { 0x20 } | if read_bytes > 0 { 0x40 } else { 0 };
@@ -215,7 +215,7 @@ impl Client {
         Ok(self.tag)
     }
 
-    /// Runs a command to its end.
+    /// Runs a command to completion.
     pub fn command(&mut self, lun: u8, cdb: &[u8], out: &[u8], read_bytes: u32) -> Result<Answer> {
         let tag = self.start(lun, cdb, out, read_bytes)?;
         let mut data = vec![0; read_bytes as usize];
@@ -234,7 +234,7 @@ impl Client {
                 R2T if pdu.get(16) == tag => self.data_out(&pdu, out)?,
                 RESPONSE if pdu.get(16) == tag => {
                     ensure!(pdu.head[2] == 0, "iSCSI response {:#04x}", pdu.head[2]);
-                    // Fixed format sense (SPC-4 4.5.3), behind its two bytes of length.
+                    // Fixed-format sense data (SPC-4 4.5.3) follows a two-byte length.
                     let sense = pdu.data.get(2..16).map(|s| (s[2] & 0xf, s[12], s[13]));
                     return Ok(Answer { status: pdu.head[3], sense, data });
                 }
@@ -300,7 +300,7 @@ impl Client {
         self.command(lun, &rw(0x35, 0, 0, 0), &[], 0)
     }
 
-    /// Clears the unit attentions that a new session has.
+    /// Clears the unit attentions of a new session.
     pub fn settle(&mut self, lun: u8) -> Result<()> {
         for _ in 0..8 {
             if self.command(lun, &[0; 6], &[], 0)?.status == 0 {

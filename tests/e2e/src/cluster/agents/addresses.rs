@@ -1,4 +1,4 @@
-//! The built-in address, between two machines and a client. The test is their daemon.
+//! Tests the built-in IP address agent with two hosts and a client. The test takes the place of the hosts' daemons.
 
 use std::io::{ErrorKind, Read};
 use std::net::{IpAddr, TcpListener, TcpStream};
@@ -41,7 +41,7 @@ impl<'a> Machine<'a> {
         Ok(self.ip("-o addr")?.contains(&format!(" {ip}/")))
     }
 
-    /// `more` are parameters, `NAME=VALUE` with blanks between them. Gives the reason.
+    /// Runs `operation`, asserts `code` and returns the reason. `more` holds space-separated `NAME=VALUE` parameters.
     fn ends(&self, operation: Operation, ip: &str, more: &str, code: Code) -> Result<String> {
         let parameters =
             [("ip", ip)].into_iter().chain(more.split(' ').filter_map(|word| word.split_once('=')));
@@ -63,7 +63,7 @@ impl<'a> Machine<'a> {
         self.ends(operation, ip, more, Code::Ok).map(drop)
     }
 
-    /// Acts as a node does, for so long.
+    /// Renews the leases for `time`, as a running node does.
     fn acts(&self, time: Duration) {
         let began = Instant::now();
         while began.elapsed() < time {
@@ -72,7 +72,7 @@ impl<'a> Machine<'a> {
         }
     }
 
-    /// Acts until the client, which asks nobody, knows that the address is here.
+    /// Renews the leases until the client learns, without sending a request, that the address is on this host.
     fn tells(&self, client: &Machine<'_>, ip: &str) -> Result<()> {
         let link = self.ip("-br link show eth0")?;
         let mac = link.split_whitespace().nth(2).context("no address of the link")?;
@@ -90,7 +90,7 @@ impl<'a> Machine<'a> {
 fn moves([one, two, client]: &[Machine<'_>; 3], ip: &str) -> Result<()> {
     one.ends(Monitor, ip, "", Code::NotRunning)?;
     [Stop, Start, Start, Monitor].into_iter().try_for_each(|operation| one.does(operation, ip, ""))?;
-    // It takes IPv4 as well.
+    // This socket also accepts IPv4.
     let server = one.star.inside(one.host, || Ok(TcpListener::bind("[::]:0")?))?;
     let connect = |to: IpAddr| {
         let near =
@@ -112,7 +112,7 @@ fn moves([one, two, client]: &[Machine<'_>; 3], ip: &str) -> Result<()> {
     }
     ensure!(!one.has(ip)?, "it is stopped, and there");
     two.does(Start, ip, "")?;
-    // The network misses three announcements.
+    // Simulate the loss of three announcements.
     for _ in 0..3 {
         two.tells(client, ip)?;
         client.is_misled(ip)?;
@@ -121,7 +121,7 @@ fn moves([one, two, client]: &[Machine<'_>; 3], ip: &str) -> Result<()> {
     two.does(Stop, ip, "")
 }
 
-/// Who finds an address says nothing of it, until the cluster has healed or the link has come back.
+/// An agent that finds an existing address does not announce it until the cluster has healed or the link has come back.
 fn is_found([one, _, client]: &[Machine<'_>; 3]) -> Result<()> {
     let (ip, next) = (BOTH[0], Machine::new(one.star, one.host));
     Machine::new(one.star, one.host).does(Start, ip, "")?;
@@ -188,7 +188,7 @@ fn are_many(world: &World, one: &Machine<'_>) -> Result<()> {
     };
     one.does(Start, &all[0], own)?;
     at_once(Start, &all)?;
-    // The first of a subnet, also where no start has seen to that.
+    // Removing the primary address of a subnet must keep the others, even if no start has set `promote_secondaries`.
     one.star
         .inside(one.host, || Ok(std::fs::write("/proc/sys/net/ipv4/conf/eth0/promote_secondaries", "0")?))?;
     one.does(Stop, &all[0], own)?;
@@ -216,7 +216,7 @@ fn is_refused(one: &Machine<'_>) -> Result<()> {
     Ok(())
 }
 
-/// All of it.
+/// Runs all checks of the address agent.
 pub fn all(world: &World) -> Result<()> {
     let machines = [Host(1), Host(2), STRANGER].map(|host| Machine::new(&world.star, host));
     for machine in &machines {

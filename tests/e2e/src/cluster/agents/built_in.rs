@@ -1,4 +1,4 @@
-//! rgmanager's `lvm`, `fs`, `clusterfs`, `netfs` and `ip` as a service, and a shared group with a GFS2 as a clone.
+//! Tests rgmanager's `lvm`, `fs`, `clusterfs`, `netfs` and `ip` as a service, and a shared volume group with GFS2 as a clone.
 
 use std::fs;
 
@@ -47,7 +47,7 @@ fn prepare(pair: &Managed<'_>) -> Result<()> {
     one.ok(&format!("vgcreate --shared shared {lun}"))?;
     for command in [
         "lvcreate -y -L48M -n data shared",
-        // Through the daemon's control socket, mkfs.gfs2 is slow.
+        // Attach first, because mkfs.gfs2 is slow through the daemon's control socket.
         "plinth attach /dev/shared/data",
         "mkfs.gfs2 -O -q -t mycluster:home -j 2 -J 8 -r 32 /dev/shared/data",
         "vgchange -an shared",
@@ -81,7 +81,7 @@ fn is_on(pair: &Managed<'_>, id: u8) -> Result<()> {
     Ok(())
 }
 
-/// A disk that only the owner sees.
+/// Extends the volume group with a disk that only its owner sees, so that a relocation fails.
 fn lacks_a_disk(pair: &Managed<'_>) -> Result<()> {
     let (two, disk) = (pair.on(2), pair.disk("2/disks/more", 16)?);
     two.ok(&format!("vgextend tagged {disk}"))?;
@@ -98,7 +98,7 @@ fn lacks_a_disk(pair: &Managed<'_>) -> Result<()> {
     Ok(())
 }
 
-/// A forced detach is what a new daemon does to the disks of one that has crashed.
+/// A forced detach simulates what a new daemon does to the disks of a crashed daemon.
 fn is_mounted_again(pair: &Managed<'_>) -> Result<()> {
     pair.on(2).ok("plinth detach --force /dev/owned/data")?;
     until(PATIENCE, "the monitor finds the dead disk", || {
@@ -108,7 +108,7 @@ fn is_mounted_again(pair: &Managed<'_>) -> Result<()> {
     Ok(fs::File::create(pair.seen_by(2, "owned")?.join("new"))?.sync_all()?)
 }
 
-/// All of it.
+/// Runs all checks of the built-in agents.
 pub fn all(world: &World) -> Result<()> {
     let _storage = world.storage_of("san", 56 << 20)?;
     let mut pair = Managed::start(world, "agents")?;

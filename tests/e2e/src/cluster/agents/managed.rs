@@ -1,4 +1,4 @@
-//! Two nodes that see the same disks, and run services.
+//! A fixture of two nodes that share disks and run services.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use crate::cluster::gfs2::CALM;
 use crate::cluster::rig::{Cluster, Member, PATIENCE, Plan};
 
 pub const NODES: [u8; 2] = [1, 2];
-/// Each has a volume `data`, which is mounted at the folder of the same name.
+/// Each volume group has a volume `data`, which is mounted on a directory named after the group.
 const GROUPS: [&str; 4] = ["tagged", "owned", "shared", "web"];
 
 pub struct Managed<'a> {
@@ -25,7 +25,7 @@ pub struct Managed<'a> {
 }
 
 impl<'a> Managed<'a> {
-    /// Without services yet. Both see the files of `disks`, and each those of `N/disks`.
+    /// Starts the cluster without services. Both nodes see the files in `disks`, and node N also sees those in `N/disks`.
     pub fn start(world: &'a World, name: &str) -> Result<Managed<'a>> {
         let dir = world.scratch.at().join(name);
         for id in NODES {
@@ -36,7 +36,7 @@ impl<'a> Managed<'a> {
                 "devices {{ scan = [ {both:?}, {own:?} ] }}\nglobal {{ system_id_source = \"lvmlocal\" }}\nlocal {{ system_id = \"web{id}\" }}\n"
             );
             fs::write(etc.join("lvm.conf"), conf)?;
-            // With it, the daemon has a target.
+            // The daemon starts its target only if targets.conf exists.
             fs::create_dir_all(etc.with_file_name("tgt"))?;
             fs::write(etc.with_file_name("tgt").join("targets.conf"), "")?;
         }
@@ -50,13 +50,13 @@ impl<'a> Managed<'a> {
         self.cluster.member(id)
     }
 
-    /// An empty one, at this place of the cluster's folder.
+    /// Creates an empty disk at the path `name` in the cluster's directory.
     pub fn disk(&self, name: &str, mib: u64) -> Result<String> {
         fs::File::create(self.dir.join(name))?.set_len(mib << 20)?;
         Ok(self.dir.join(name).display().to_string())
     }
 
-    /// A group whose volume `data` has an ext4 with the files of `content`, and is active nowhere.
+    /// Creates an inactive volume group whose volume `data` holds an ext4 file system with the files of `content`.
     pub fn group(&self, name: &str, options: &str, content: &Path) -> Result<()> {
         let one = self.on(1);
         one.ok(&format!("vgcreate {options} {name} {}", self.disk(&format!("disks/{name}"), 24)?))?;
@@ -66,7 +66,7 @@ impl<'a> Managed<'a> {
         one.ok(&format!("vgchange -an {name}")).map(drop)
     }
 
-    /// The first services that the cluster has.
+    /// Adds the cluster's first services to its configuration.
     pub fn configure(&self, rm: &str) -> Result<()> {
         let text = fs::read_to_string(self.on(1).node.root().join("etc/cluster/cluster.conf"))?;
         let text = text.replace("config_version=\"1\"", "config_version=\"2\"");
@@ -84,7 +84,7 @@ impl<'a> Managed<'a> {
         NODES.map(|id| format!("web{id}:\n{}", tail(self.on(id).node.log(), 30))).join("\n")
     }
 
-    /// Waits until nothing is left to do, and demands that the resources whose names begin so are in `role` on exactly these nodes.
+    /// Waits until the cluster has settled with the resources whose names start with `name` in `role` on exactly `nodes`.
     pub fn has(&self, name: &str, role: Role, nodes: &[&str]) -> Result<Status> {
         let mut last = Status::default();
         let came = until(PATIENCE, &format!("{name} is {role:?} on {nodes:?}"), || {
@@ -104,14 +104,14 @@ impl<'a> Managed<'a> {
         Ok(())
     }
 
-    /// A path among the mounts of a daemon.
+    /// Returns `path` as seen in the mount namespace of a node's daemon.
     pub fn seen_by(&self, id: u8, path: &str) -> Result<PathBuf> {
         Ok(format!("/proc/{}/root{}", self.on(id).node.pid()?, self.dir.join(path).display()).into())
     }
 }
 
 impl Drop for Managed<'_> {
-    /// A file system that outlives its daemon would wait for it for ever. After a case that went well, there is none.
+    /// Unmounts leftover file systems, which would otherwise wait forever for their daemon. A successful test leaves none.
     fn drop(&mut self) {
         for member in &mut self.cluster.members {
             let (true, Ok(daemon)) = (member.node.runs(), member.node.pid()) else { continue };

@@ -1,4 +1,4 @@
-//! Resource agents on machines: ours by themselves, and ours and Debian's under the manager.
+//! Tests of resource agents on hosts: Plinth's agents alone, and Plinth's and Debian's agents under the service manager.
 
 mod addresses;
 mod built_in;

@@ -1,4 +1,4 @@
-//! ocf:plinth:Filesystem with ext4 and bind mounts, among mounts of its own.
+//! Tests ocf:plinth:Filesystem with ext4 and bind mounts, in a private mount namespace.
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
@@ -31,7 +31,7 @@ impl Mount {
         Ok(Mount { home: home.to_owned(), device, at: home.join(name) })
     }
 
-    /// `more` are variables without their `OCF_RESKEY_`.
+    /// Builds the agent's command. `more` holds variables without their `OCF_RESKEY_` prefix.
     fn agent(&self, action: &str, more: &[(&str, &str)]) -> Result<Run> {
         let run = Run::new(interop::target::our_binary()?)
             .args(["ocf-filesystem", action])
@@ -54,7 +54,7 @@ impl Mount {
         Ok(said.stderr)
     }
 
-    /// Its loop device goes with the last use of the file system, and that is clean then.
+    /// Stops the resource and asserts that the file system is clean. The loop device disappears with the file system's last user.
     fn stops(&self, more: &[(&str, &str)]) -> Result<()> {
         self.ends("stop", more, 0)?;
         let state = Run::new("dumpe2fs").arg("-h").arg(&self.device).success()?.stdout;
@@ -62,7 +62,7 @@ impl Mount {
         self.ends("monitor", &[], NOT_RUNNING).map(drop)
     }
 
-    /// A process that has run `script` with the directory as `$0`, and sleeps.
+    /// Starts a process that runs `script` with the mount point as `$0` and then sleeps.
     fn user(&self, script: &str) -> Result<Guard> {
         let run = Run::new("sh").args(["-ec", &format!("{script} sleep 600")]).arg(&self.at);
         let user = run.background(&self.home.join("users.log"))?;
@@ -105,7 +105,7 @@ fn in_use(one: &Mount) -> Result<()> {
     let elsewhere = one.user("exec unshare --mount sh -c 'exec \"$@\" <$0/log' $0")?;
     let mut bystander = one.user("exec unshare --mount")?;
     let below = one.user("mkdir $0/below; mount -t tmpfs none $0/below; cd $0/below; exec")?;
-    // Nothing of its own is there: it starts readers for as long as it finds the file.
+    // This shell does not use the file system itself, but keeps starting readers while the file exists.
     let readers = "while [ -f $0/log ]; do sleep 600 <$0/log & sleep 0.05; done; wait";
     let mut readers =
         Run::new("sh").args(["-c", readers]).arg(&one.at).background(&one.home.join("users.log"))?;
@@ -130,7 +130,7 @@ fn bound(one: &Mount) -> Result<()> {
     one.ends("monitor", &[], 0).map(drop)
 }
 
-/// The agent dies with the file system gone from its path, and in use.
+/// Kills the agent when the file system has been detached from its mount point but is still in use.
 fn cut_off(one: &Mount) -> Result<()> {
     let deaf = one.user("trap '' TERM; cd $0; exec")?;
     let stop = one.agent("stop", &[])?.background(&one.home.join("stop.log"))?;
@@ -141,12 +141,12 @@ fn cut_off(one: &Mount) -> Result<()> {
     is_ended(deaf, libc::SIGKILL)
 }
 
-/// A process of another namespace, which has the file system and a directory in it.
+/// Starts a process in another mount namespace that has the file system mounted and its working directory in it.
 fn container(one: &Mount) -> Result<Guard> {
     one.user("exec unshare --mount sh -c 'cd $0; exec \"$@\"' $0")
 }
 
-/// The device's name does not lead to the mount, or the directory not to the device.
+/// Checks mounts for which the device name does not identify the mount, or the directory does not identify the device.
 fn estranged(one: &Mount) -> Result<()> {
     let by_name = [("device", "UUID=0000-none")];
     Run::new("mount").args(["-t", "ext4"]).arg(&one.device).arg(&one.at).success()?;
@@ -164,11 +164,11 @@ fn estranged(one: &Mount) -> Result<()> {
     is_ended(user, libc::SIGTERM)
 }
 
-/// As udev does with the link of a UUID when a snapshot comes.
+/// Points the device's link at another device, as udev does with a UUID link when a snapshot appears.
 fn renamed(home: &Path) -> Result<()> {
     let (first, second) = (Mount::ext4(home, "first")?, Mount::ext4(home, "second")?);
     let link = Mount { home: home.to_owned(), device: home.join("link"), at: home.join("linked") };
-    // Open, so that they stay without a mount.
+    // Keep the devices open so that they remain after the unmount.
     let mut disks = Vec::new();
     for mount in [&first, &second] {
         mount.ends("start", &[], 0)?;
@@ -186,7 +186,7 @@ fn renamed(home: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A mount below the source of a bind mount shows below that, too.
+/// A mount below the source of a bind mount also propagates below the bind mount.
 fn echoed(one: &Mount) -> Result<()> {
     let bind = Mount { home: one.home.clone(), device: one.at.join("part"), at: one.home.join("bound") };
     let (options, below) = ([("options", "bind")], bind.device.join("below"));
@@ -200,7 +200,7 @@ fn echoed(one: &Mount) -> Result<()> {
     Ok(())
 }
 
-/// It has nothing there but the name of its socket.
+/// Checks a process whose only use of the file system is the path of its socket.
 fn listening(one: &Mount) -> Result<()> {
     one.ends("start", &[], 0)?;
     let socket = std::os::fd::OwnedFd::from(std::os::unix::net::UnixListener::bind(one.at.join("s"))?);
@@ -223,7 +223,7 @@ fn ten(world: &World, home: &Path) -> Result<()> {
     Ok(())
 }
 
-/// All of it.
+/// Runs all checks of the file system agent.
 pub fn all(world: &World) -> Result<()> {
     let home = world.scratch.at().join("mounts");
     fs::create_dir_all(&home)?;

@@ -1,5 +1,5 @@
-//! Debian's agents as they are: a volume group, its file system, a target with a LUN, an address and nginx move as one group, and
-//! pacemaker's Stateful is promoted by its own scores.
+//! Tests Debian's unmodified agents. A volume group, its file system, a target with a LUN, an address and nginx move as one
+//! group, and Pacemaker's Stateful is promoted according to its own scores.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -59,7 +59,7 @@ http {
 }
 ";
 
-/// What installing would do for an agent.
+/// A wrapper script that gives an agent the environment it would have if it were installed.
 const INSTALLED: &str = r#"export PATH="$HA_SBIN_DIR:DIR/bin:OURS:$PATH" HA_BIN=STOCK/usr/libexec/heartbeat
 export LD_LIBRARY_PATH=STOCK/usr/lib/$(uname -m)-linux-gnu:STOCK/lib/$(uname -m)-linux-gnu:STOCK/usr/lib
 exec STOCK/usr/lib/ocf/resource.d/AGENT "$@""#;
@@ -73,14 +73,14 @@ fn script(path: &Path, text: &str) -> Result<()> {
 fn prepare(world: &World, pair: &Managed<'_>, stock: &Path) -> Result<()> {
     let places = [("DIR", &*pair.dir), ("STOCK", stock), ("OURS", &world.programs.dir)];
     let filled = |text: &str| {
-        // Whole words: `HA_SBIN_DIR` stays.
+        // Replace whole words only, so that `HA_SBIN_DIR` is preserved.
         let text = text.replace("_DIR", "\0").replace("IQN", IQN).replace("ADDRESS", ADDRESS);
         places
             .iter()
             .fold(text, |text, (word, path)| text.replace(word, &path.to_string_lossy()))
             .replace('\0', "_DIR")
     };
-    // LVM-activate would give the machine's own systemd a dependency.
+    // Stub out systemctl, because LVM-activate would otherwise add a dependency to the host's real systemd.
     script(&pair.dir.join("bin/systemctl"), "echo After=blk-availability.service")?;
     for id in NODES {
         let ocf = pair.on(id).node.root().join("usr/lib/ocf");
@@ -104,7 +104,7 @@ fn prepare(world: &World, pair: &Managed<'_>, stock: &Path) -> Result<()> {
     pair.configure(&filled(SERVICES))
 }
 
-/// A client finds all of it on that node, and nothing is left on the other one.
+/// Asserts that a client reaches every resource on node `id`, and that nothing is left on the other node.
 fn serves(world: &World, pair: &Managed<'_>, id: u8) -> Result<()> {
     let status = pair.has("san-", Started, &[&format!("web{id}")])?;
     ensure!(
@@ -152,7 +152,7 @@ fn is_promoted_by_scores(pair: &Managed<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The servers that the nodes have started, in the networks of the test.
+/// Kills the nginx servers that the nodes started in the test's network namespaces.
 fn end_servers(world: &World) -> Result<()> {
     for id in NODES {
         let all = Run::new("ip").args(["netns", "pids", &world.star.namespace(Host(id))]).success()?.stdout;
@@ -181,7 +181,7 @@ fn story(world: &World, pair: &mut Managed<'_>, stock: &Path) -> Result<()> {
     Ok(())
 }
 
-/// All of it.
+/// Runs all checks of Debian's agents.
 pub fn all(world: &World) -> Result<()> {
     packages::require(&[("gawk", "gawk"), ("psmisc", "fuser"), ("procps", "pgrep"), ("kmod", "modprobe")])?;
     let stock = packages::unpacked(&["resource-agents", "pacemaker-resource-agents", "nginx"], |root| {
@@ -192,6 +192,6 @@ pub fn all(world: &World) -> Result<()> {
     })?;
     let mut pair = Managed::start(world, "stock")?;
     let done = story(world, &mut pair, &stock);
-    // Before the nodes, whose file system they have.
+    // Kill the servers before the nodes stop, because the servers use the nodes' file system.
     done.and(end_servers(world))
 }
