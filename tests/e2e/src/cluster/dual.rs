@@ -1,4 +1,4 @@
-//! One disk on two nodes: both are primary and serve it to one initiator, which writes while they lose each other.
+//! Dual-primary tests: both nodes serve one replicated disk to an initiator, which keeps writing while the nodes lose contact.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -27,29 +27,29 @@ pub const NODES: [u8; 2] = [1, 2];
 pub const INITIATOR: Host = Host(4);
 pub const DISK_MIB: u64 = 48;
 pub const BLOCK: usize = 4096;
-/// Blocks that are written to, in places that lie apart.
+/// The number of blocks that the writers use, spread across the disk.
 const BLOCKS: u64 = 64;
 const STEP: u64 = 640 << 10;
 const WRITERS: u64 = 4;
-/// What fio has of the disk, and how long one of its runs is.
+/// The part of the disk that fio uses, and the length of one fio run.
 const FIO_MIB: Range<u64> = 46..47;
 const FIO_SECONDS: u64 = 3;
 /// How long a network outage lasts.
 const AWAY: Duration = Duration::from_secs(2);
-/// Where the nodes' replicators talk to each other.
+/// The TCP port of the replication link.
 const PORT: u16 = 7789;
 pub const PINGS: [(&str, &str); 2] =
     [("node.conn[0].timeo.noop_out_interval", "1"), ("node.conn[0].timeo.noop_out_timeout", "1")];
 
-/// Programs on the initiator: each writes to blocks of its own and reads back what it wrote before, past the page cache, until they end.
-/// Beside them fio writes and verifies.
+/// The workload on the initiator. Until stopped, each writer writes its own blocks and reads earlier ones back, bypassing the
+/// page cache. fio writes and verifies concurrently.
 pub struct Writers {
     ends: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Result<Written>>>,
     fio: JoinHandle<Result<()>>,
 }
 
-/// What blocks were last, and when each request was answered.
+/// The last value written to each block, and the completion time of each request.
 pub struct Written {
     last: BTreeMap<u64, u64>,
     answers: Vec<Instant>,
@@ -81,7 +81,7 @@ impl Writers {
     }
 }
 
-/// Direct IO wants its buffers aligned.
+/// Returns a block-aligned slice of the buffer, as direct I/O requires.
 pub fn aligned(room: &mut [u8]) -> &mut [u8] {
     let start = room.as_ptr().align_offset(BLOCK);
     &mut room[start..start + BLOCK]
@@ -99,7 +99,7 @@ fn write(device: &Path, first: u64, ends: &AtomicBool) -> Result<Written> {
         file.write_all_at(block_bytes, block * STEP).with_context(|| format!("write {number}"))?;
         written.last.insert(block, number);
         written.answers.push(Instant::now());
-        // Any earlier one: by whichever path that goes, it is what was written last.
+        // Read back an earlier block. Whichever path serves the read must return the last value written.
         let Some((&block, &last)) = written.last.range(number % BLOCKS..).next() else { continue };
         file.read_exact_at(block_bytes, block * STEP).with_context(|| format!("read after {number}"))?;
         written.answers.push(Instant::now());
@@ -116,22 +116,22 @@ fn is_whole(block: u64, found: &[u8], last: u64) -> Result<()> {
     Ok(())
 }
 
-/// The longest time in a part of the run in which one of them had no answer.
+/// Returns the longest time that any writer waited for a completion between `from` and `to`.
 pub fn stall(all: &[Written], from: Instant, to: Instant) -> Duration {
     let gaps = all.iter().flat_map(|written| written.answers.windows(2));
     let gaps = gaps.filter(|pair| pair[1] >= from && pair[0] <= to);
     gaps.map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
 }
 
-/// On a file system of its own, which may run full.
+/// Returns the path of a node's backing disk, which has its own file system so that a test can fill it.
 pub fn disk(dir: &Path, id: u8) -> PathBuf {
     dir.join(format!("disk{id}/image"))
 }
 
-/// Leaves a node's disk no room, and writes to where the disks have none yet. Gives what is to be removed again.
+/// Fills the file system of a node's disk, then writes to unallocated blocks. Returns the filler file for later removal.
 fn fill(disk: &Path, device: &Path, run: u32) -> Result<PathBuf> {
     let full = disk.with_file_name("full");
-    // As much as there is.
+    // Write until no free space is left.
     let _ =
         std::fs::File::create(&full).and_then(|mut file| std::io::copy(&mut std::io::repeat(1), &mut file));
     let flags = (rustix::fs::OFlags::DIRECT | rustix::fs::OFlags::DSYNC).bits().cast_signed();
@@ -145,7 +145,7 @@ fn fill(disk: &Path, device: &Path, run: u32) -> Result<PathBuf> {
     Ok(full)
 }
 
-/// What the nodes find when they start: drbd.conf as its users write it, and a target without units.
+/// Creates the nodes' initial files: a typical drbd.conf and a target without LUNs.
 pub fn prepare(dir: &Path) -> Result<()> {
     let on = NODES.map(|id| {
         let (disk, address) = (disk(dir, id), Host(id).address());
@@ -179,7 +179,7 @@ pub fn drbdadm(member: &Member, line: &str) -> Result<String> {
     Ok(said.stdout)
 }
 
-/// Waits until both nodes say that of the device.
+/// Waits until the drbdadm `command` prints `words` on both nodes.
 pub fn both_say(cluster: &Cluster<'_>, command: &str, words: &str) -> Result<()> {
     for id in NODES {
         let (member, mut last) = (cluster.member(id), String::new());
@@ -192,7 +192,7 @@ pub fn both_say(cluster: &Cluster<'_>, command: &str, words: &str) -> Result<()>
     Ok(())
 }
 
-/// Both nodes say so.
+/// Asserts that both nodes report an encrypted connection.
 fn is_encrypted(cluster: &Cluster<'_>) -> Result<()> {
     for member in &cluster.members {
         let status: serde_json::Value =
@@ -231,7 +231,7 @@ pub fn both_paths(initiator: &Node) -> Result<()> {
     })
 }
 
-/// What was attached of a device that was given up is there again, and works.
+/// Waits until the attachment of a force-detached device is back and readable.
 fn attached_again(member: &Member) -> Result<()> {
     until(PATIENCE, "the device is attached again", || {
         let status: serde_json::Value = serde_json::from_str(&member.run("plinth status --json")?.stdout)?;
@@ -242,7 +242,7 @@ fn attached_again(member: &Member) -> Result<()> {
     member.ok("plinth detach /dev/drbd0").map(drop)
 }
 
-/// Has something happen, and waits until that is over.
+/// Injects a fault and waits until the fault has ended.
 fn strike(
     cluster: &mut Cluster<'_>,
     accident: &str,
@@ -256,7 +256,7 @@ fn strike(
             cluster.launch(victim)?;
         }
         "SIGSTOP" => {
-            // Its own users come the same way.
+            // Local users of the device take the same I/O path.
             cluster.member(victim).ok("plinth attach /dev/drbd0")?;
             cluster.story.mark(format!("SIGSTOP of web{victim}"));
             let stopped = Stopped::new(cluster.member(victim).node.pid()?)?;
@@ -290,7 +290,8 @@ fn strike(
     Ok(())
 }
 
-/// The link, the replicators' connection alone, a process, a process that goes on later, and a disk; again with each of `runs`, at other moments.
+/// Cuts the link, cuts only the replication connection, kills a daemon, pauses a daemon and fills a disk. Each of the `runs`
+/// repeats these faults with different timing.
 pub fn lost(world: &World) -> Result<()> {
     let dir = world.scratch.at().join("dual");
     let mount = |id| Tmpfs::mount(&dir.join(format!("disk{id}")), DISK_MIB as u32 + 1);
@@ -301,7 +302,7 @@ pub fn lost(world: &World) -> Result<()> {
     let plan = Plan { device: Storage::fences(), more, ..Plan::nodes(2) };
     let mut cluster = world.cluster("dual", &plan)?;
     cluster.settles(&NODES)?;
-    // As if web2 were still to be upgraded.
+    // Simulate a web2 that has not been upgraded yet.
     let permission = dir.join("1/root/etc/cluster/web2.plain");
     std::fs::write(&permission, "")?;
     for member in &cluster.members {
@@ -325,7 +326,7 @@ pub fn lost(world: &World) -> Result<()> {
         initiator.record(&iqn(id), &portal, &PINGS)?;
         disks.extend(initiator.login(&iqn(id), &portal)?);
     }
-    // By what both nodes say of it.
+    // The initiator merges both paths into one disk, because both nodes report the same identity.
     let device = only(disks)?.device;
     both_paths(&initiator)?;
 
@@ -367,11 +368,11 @@ pub fn lost(world: &World) -> Result<()> {
     same(&dir, &written)
 }
 
-/// Both disks are equal, and have every write that was answered.
+/// Asserts that both disks are identical and contain every acknowledged write.
 pub fn same(dir: &Path, written: &[Written]) -> Result<()> {
     let data = |id: u8| -> Result<Vec<u8>> {
         let mut all = std::fs::read(disk(dir, id))?;
-        // What follows are metadata.
+        // The rest of the disk is metadata.
         all.truncate(((DISK_MIB - 1) << 20) as usize);
         Ok(all)
     };

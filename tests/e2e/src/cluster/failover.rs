@@ -1,4 +1,4 @@
-//! Volume groups on a LUN that two of three nodes have imported: groups that fail over, groups that are shared, and a node without quorum.
+//! Tests of volume groups on a LUN that two of three nodes have imported: failover, shared groups and loss of quorum.
 
 use std::path::Path;
 
@@ -13,10 +13,10 @@ use super::storage::{DATA, Storage};
 use super::volumes::is_refused;
 
 const NODES: [u8; 3] = [1, 2, 3];
-/// Changes of each node while the other one makes as many.
+/// The number of changes that each of two nodes makes concurrently.
 const STORM: u32 = 10;
 
-/// Each has a system ID, and a disk of its own.
+/// Gives each node a system ID and a private disk.
 fn settings(dir: &Path) -> Result<()> {
     for id in NODES {
         let (etc, disks) = (dir.join(format!("{id}/root/etc/lvm")), dir.join(format!("{id}/disks")));
@@ -31,7 +31,7 @@ fn settings(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether a node has a device of that volume.
+/// Whether a node has a device for `volume`.
 fn has(member: &Member, volume: &str) -> Result<bool> {
     Ok(member.ok("plinth devices")?.contains(&format!("/dev/{volume}")))
 }
@@ -45,7 +45,7 @@ fn is_on(cluster: &Cluster<'_>, volume: &str, expected: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// A group without locks and without an owner: what one node uses is refused to the other one.
+/// In a volume group without locks or an owner, a volume that is in use on one node is refused on the other.
 fn unshared(cluster: &Cluster<'_>, lun: &str) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     one.ok(&format!("vgcreate --systemid= -s 1M ha {lun}"))?;
@@ -63,7 +63,7 @@ fn unshared(cluster: &Cluster<'_>, lun: &str) -> Result<()> {
     one.ok("lvremove -f ha/pool").map(drop)
 }
 
-/// Both change that group at once. Who is too late hears so, and what the other one did stays.
+/// Both nodes change that volume group concurrently. The loser of a race gets an error, and the winner's change is preserved.
 fn at_once(cluster: &Cluster<'_>) -> Result<()> {
     let storm = |member: &Member| {
         let mut made = Vec::new();
@@ -86,7 +86,7 @@ fn at_once(cluster: &Cluster<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The owner dies, the other node takes the group over, and the first one does not come back to it.
+/// The owner dies and the other node takes over the volume group. The former owner must not reactivate it after rejoining.
 fn taken_over(cluster: &mut Cluster<'_>) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     one.ok("vgchange --systemid web1 ha")?;
@@ -111,7 +111,7 @@ fn taken_over(cluster: &mut Cluster<'_>) -> Result<()> {
     two.ok("vgremove -f ha").map(drop)
 }
 
-/// The third node does not see the group, and has one of its own by the same names.
+/// The third node cannot see the volume group, and has a local group and volume with the same names.
 fn not_seen_by_all(cluster: &Cluster<'_>, dir: &Path, lun: &str) -> Result<()> {
     let (one, two, three) = (cluster.member(1), cluster.member(2), cluster.member(3));
     let own = |id: u8| dir.join(format!("{id}/disks/own")).display().to_string();
@@ -125,7 +125,7 @@ fn not_seen_by_all(cluster: &Cluster<'_>, dir: &Path, lun: &str) -> Result<()> {
     two.ok("lvchange -an vg/data")?;
     is_on(cluster, "vg/data", &[3])?;
     three.ok("vgremove -f vg")?;
-    // A PV that one node has alone.
+    // Add a PV that only one node can see.
     one.ok("lvchange -ay vg/data")?;
     one.ok(&format!("vgextend vg {}", own(1)))?;
     let said = one.run(&format!("lvextend -l +1 vg/data {}", own(1)))?;
@@ -135,7 +135,7 @@ fn not_seen_by_all(cluster: &Cluster<'_>, dir: &Path, lun: &str) -> Result<()> {
     one.ok(&format!("vgreduce vg {}", own(1))).map(drop)
 }
 
-/// A node that is in no cluster says so; one that has quorum can be used at that moment.
+/// A node outside the cluster reports that as the error, and is usable as soon as it has quorum.
 fn just_joined(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     let three = cluster.member(3);
     let create = format!("vgcreate -cy -s 1M own {}", dir.join("3/disks/own").display());
@@ -148,7 +148,7 @@ fn just_joined(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     cluster.settles(&NODES)
 }
 
-/// The processes that Pacemaker's LVM-activate looks for, started as their agents do it: they are there while the node is in its cluster.
+/// Starts the processes that Pacemaker's LVM-activate looks for, as their agents do. They run while the node is a cluster member.
 fn looked_for(cluster: &Cluster<'_>) -> Result<()> {
     let three = cluster.member(3);
     let run = three.node.root().join("run");
@@ -171,7 +171,7 @@ fn looked_for(cluster: &Cluster<'_>) -> Result<()> {
     cluster.settles(&NODES)
 }
 
-/// What that agent takes a group for.
+/// Asserts the kind of volume group that LVM-activate would detect.
 fn has_kind(member: &Member, kind: &str) -> Result<()> {
     let said = member.ok(
         "vgs --foreign --nolocking --noheadings --nameprefixes --rows --config report/compact_output=0 -o \
@@ -181,7 +181,7 @@ fn has_kind(member: &Member, kind: &str) -> Result<()> {
     Ok(())
 }
 
-/// As with lvmlockd: each node says for itself what is active on it.
+/// As with lvmlockd, each node decides for itself which volumes are active on it.
 fn node_by_node(cluster: &Cluster<'_>) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     has_kind(one, "LVM2_VG_CLUSTERED='clustered'")?;
@@ -197,7 +197,7 @@ fn node_by_node(cluster: &Cluster<'_>) -> Result<()> {
     is_on(cluster, "vg/data", &[1])
 }
 
-/// The first node is cut off, and cannot be fenced. It changes nothing, says why, and can report and stop.
+/// Node 1 is cut off and cannot be fenced. It must refuse changes with a reason, but can still report and deactivate.
 fn without_quorum(cluster: &Cluster<'_>) -> Result<()> {
     let one = cluster.member(1);
     cluster.answer(false)?;
@@ -219,7 +219,7 @@ fn without_quorum(cluster: &Cluster<'_>) -> Result<()> {
     cluster.member(2).ok("lvchange -aey vg/data").map(drop)
 }
 
-/// All of it.
+/// Runs all checks of volume group failover.
 pub fn all(world: &World) -> Result<()> {
     let dir = world.scratch.at().join("failover");
     settings(&dir)?;

@@ -1,4 +1,4 @@
-//! Devices that cannot fence, and votes that are gone: the cluster waits, and says for what.
+//! Tests of failing fence devices and missing votes: the cluster must wait, and report what it is waiting for.
 
 use anyhow::{Context, Result, ensure};
 use testkit::wait::until;
@@ -9,7 +9,7 @@ use super::quorum_disk::THREE;
 use super::rig::{Cluster, PATIENCE, Plan};
 use super::storage::Storage;
 
-/// Demands that a text has all these words in it.
+/// Asserts that `text` contains all of `words`.
 pub fn has(text: &str, words: &[&str]) -> Result<()> {
     words.iter().try_for_each(|w| {
         ensure!(text.contains(w), "no {w:?} in:\n{text}");
@@ -23,7 +23,7 @@ pub fn stuck(world: &World) -> Result<()> {
     cluster.answer(false)?;
     let since = cluster.kill(3)?;
     cluster.go_on(&[1, 2], &since)?;
-    // It goes on trying.
+    // The cluster keeps retrying.
     until(PATIENCE, "the device was asked three times", || Ok((cluster.asked()?.len() > 2).then_some(())))?;
     let domain = cluster.show(1, "fence_tool ls")?;
     has_lines(&domain, &["member count  2", "victim count  1", "victim now    3", "wait state    fencing"])?;
@@ -35,7 +35,7 @@ pub fn stuck(world: &World) -> Result<()> {
     let status = one.run("plinth cluster status")?;
     ensure!(status.code == Some(3), "exit code {:?}: {}", status.code, status.text());
     has(&status.stdout, &["To be fenced", "web3"])?;
-    // The other one knows as much.
+    // The other survivor reports the same.
     has(&cluster.show(2, "plinth cluster explain")?, &["web3 is to be fenced"])?;
 
     let not_sure = one.node.command("fence_ack_manual").arg("web3").input("yes\n").output()?;
@@ -51,18 +51,18 @@ pub fn stuck(world: &World) -> Result<()> {
     cluster.settles(&[1, 2, 3])
 }
 
-/// The deaths of the case with a quorum disk, without one.
+/// Kills the same nodes as the quorum disk test, but without a quorum disk.
 pub fn too_few(world: &World) -> Result<()> {
     let _storage = world.storage("san")?;
     let plan = Plan { device: Storage::fences(), ..Plan::nodes(4) };
-    // Votes of nodes that are proven harmless are not expected any more: that is one death more.
+    // The votes of fenced nodes are no longer expected, so the cluster survives one more failure.
     dies_out(&mut world.cluster("few", &plan)?, 2)?;
     let mut unfenced = world.cluster("unfenced", &Plan::nodes(4))?;
     unfenced.answer(false)?;
     dies_out(&mut unfenced, 1).context("nobody can be fenced")
 }
 
-/// Nodes die one after the other; after more than `enough` deaths there is no quorum, until they are back.
+/// Kills nodes one by one. After more than `enough` failures, quorum is lost until the nodes return.
 fn dies_out(cluster: &mut Cluster<'_>, enough: usize) -> Result<()> {
     cluster.settles(&cluster.ids())?;
     let watch = cluster.watch();
@@ -89,7 +89,7 @@ fn dies_out(cluster: &mut Cluster<'_>, enough: usize) -> Result<()> {
     cluster.one_side(watch)
 }
 
-/// Waits until the survivors have no quorum, and say why.
+/// Waits until the survivors have lost quorum and report why.
 fn loses(cluster: &Cluster<'_>, survivors: &[u8]) -> Result<()> {
     let count = format!("There is no quorum: {} of ", survivors.len());
     for member in survivors.iter().map(|&id| cluster.member(id)) {

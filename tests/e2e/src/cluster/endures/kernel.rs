@@ -1,4 +1,4 @@
-//! A stock kernel's initiator: a guest with a port of its own at the switch.
+//! The initiator of a stock kernel, in a guest with its own switch port.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,12 +14,12 @@ use super::service::{FILE_SYSTEM, Service};
 use super::{Initiator, KEY, LOAD, World};
 
 const GUEST: Host = Host(9);
-/// What the guest may need to boot and to end, and for a crash and a move.
+/// The time allowed for the guest to boot and shut down, and for each pair of a crash and a move.
 const LIFE: (Duration, Duration) = (Duration::from_secs(600), Duration::from_secs(120));
 
 struct Kernel(Shell);
 
-/// See [`super::Start`].
+/// Starts the guest's initiator, as a [`super::Start`] function.
 pub fn start(world: &World, service: &Service<'_>, dir: &Path) -> Result<Box<dyn Initiator>> {
     let (image, tap) = (image::prepare()?, format!("guest-{}", service.mode.word()));
     world.star.tap(&tap)?;

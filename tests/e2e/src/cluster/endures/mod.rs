@@ -1,4 +1,4 @@
-//! The HA target under one crash and move after the other, while an initiator holds a reservation and works on ext4.
+//! Endurance tests of the HA target: repeated crashes and moves while an initiator holds a reservation and works on ext4.
 //!
 //! ```text
 //!   ours, or a stock kernel's ── registered, fio and files on ext4 ──▶ ┌ node 1 ┐
@@ -24,9 +24,9 @@ use crate::initiator::stage::check_file_system;
 use service::{Accident, Mode, Service};
 use stranger::Stranger;
 
-/// The functions that both initiators' shells have.
+/// The shell functions that both initiators use.
 const LOAD: &str = include_str!("load.sh");
-/// Of the initiator's registrations. One of them holds the reservation: write exclusive, registrants only.
+/// The key of the initiator's registrations. One registration holds a Write Exclusive - Registrants Only reservation.
 const KEY: u64 = 0x0c0f_fee0_0c0f_fee0;
 
 pub const CASES: &[Case] = &[
@@ -47,29 +47,29 @@ pub const KERNEL_CASES: &[Case] = &[
     }),
 ];
 
-/// An initiator that is logged in at all portals and holds the reservation, with fio at work on a new file system.
+/// An initiator that is logged in to all portals and holds the reservation, with fio running on a new file system.
 trait Initiator {
-    /// Runs a function of [`LOAD`]; what it prints.
+    /// Runs a function of [`LOAD`] and returns its output.
     fn run(&mut self, line: &str) -> Result<String>;
-    /// Waits until it uses a path to each portal.
+    /// Waits until the initiator uses a path to each portal.
     fn has_all_paths(&mut self, service: &Service<'_>) -> Result<()>;
-    /// Waits until fio, which was told to, has ended well.
+    /// Waits until fio, which has been told to stop, exits successfully.
     fn load_ends(&mut self) -> Result<()>;
-    /// Mounts the file system anew, and so forgets what it has cached.
+    /// Remounts the file system to discard its caches.
     fn remount(&mut self) -> Result<()>;
-    /// Unmounts it and logs out; demands that its kernel knows of no error of the disk.
+    /// Unmounts the file system and logs out. Asserts that the kernel logged no errors for the disk.
     fn leave(self: Box<Self>, service: &Service<'_>) -> Result<()>;
 }
 
-/// Makes one; its files go to the folder.
+/// Starts an initiator that keeps its files in the given directory.
 type Start = fn(&World, &Service<'_>, &Path) -> Result<Box<dyn Initiator>>;
 
-/// The accidents of a run: a crash and a move.
+/// Returns the faults of one run: a crash and a move.
 fn usual(run: u32) -> Vec<Accident> {
     vec![if run.is_multiple_of(2) { Accident::PowerOff } else { Accident::Kill }, Accident::Move]
 }
 
-/// With mounts that nobody else sees.
+/// Runs an endurance test in a private mount namespace.
 fn apart(world: &World, who: &str, mode: Mode, start: Start, of_run: fn(u32) -> Vec<Accident>) -> Result<()> {
     let accidents: Vec<Accident> = (0..world.options.runs).flat_map(of_run).collect();
     let work = || {
@@ -93,7 +93,7 @@ fn endure(
     let stranger = Stranger::meet(world, service)?;
     let began = Instant::now();
     for (number, &accident) in accidents.iter().enumerate() {
-        // Each kind meets both nodes.
+        // This order applies each kind of fault to both nodes.
         let victim = service.victim([1, 2, 2, 1, 2, 1, 1, 2, 1, 1, 2, 2][number % 12])?;
         let mut survives = || {
             initiator.run("begins")?;

@@ -1,4 +1,4 @@
-//! Our initiator, with a file system of this machine's kernel on its disk.
+//! Plinth's initiator, with a file system of the host's kernel on its disk.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -17,13 +17,13 @@ use crate::cluster::dual::PINGS;
 use crate::initiator::load::KernelLog;
 use crate::initiator::stage::{Mounted, only, paths};
 
-/// As its initiatorname.iscsi has it.
+/// The initiator name, as in its initiatorname.iscsi.
 const NAME: &str = "iqn.2026-11.org.plinth.interop:node";
 const REGISTER: u8 = 0;
 const RESERVE: u8 = 1;
 
 struct Ours {
-    /// It ends before the file system.
+    /// Declared first, so that fio exits before the file system is unmounted.
     fio: Guard,
     mounted: Option<Mounted>,
     device: PathBuf,
@@ -31,13 +31,14 @@ struct Ours {
     log: KernelLog,
 }
 
-/// The ISID of its session at a portal. Targets' reservations have it, so it never changes.
+/// Returns the ISID of the initiator's session at a portal. The ISID must never change, because targets store it in reservations.
 fn isid(portal: SocketAddr) -> [u8; 6] {
     let hash = Sha256::digest([NAME, "default", IQN, &portal.ip().to_string(), "3260", "0", ""].join("\0"));
     [0x80, hash[0], hash[1], hash[2], hash[3], hash[4]]
 }
 
-/// Its disks take no SG_IO: sessions of bare bytes speak for its ports, before it logs in.
+/// Registers and reserves through raw sessions with the initiator's ISIDs before it logs in, because its disks do not support
+/// SG_IO.
 fn reserve(world: &World, portals: &[SocketAddr]) -> Result<()> {
     let registrations = portals.iter().map(|portal| (portal, REGISTER, [0, KEY, 0]));
     for (&portal, action, list) in registrations.chain([(&portals[0], RESERVE, [KEY, 0, 0])]) {
@@ -55,7 +56,7 @@ fn shell(notes: &Path, line: &str) -> Run {
     run.env("notes", notes).env("mnt", notes.join("mnt")).env("rate", "50").env("LC_ALL", "C")
 }
 
-/// See [`super::Start`].
+/// Starts Plinth's initiator, as a [`super::Start`] function.
 pub fn start(world: &World, service: &Service<'_>, dir: &Path) -> Result<Box<dyn Initiator>> {
     let (node, portals, notes) = (&service.pair.initiator, service.portals(&[1, 2]), dir.join("load"));
     reserve(world, &portals)?;

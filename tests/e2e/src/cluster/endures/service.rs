@@ -1,4 +1,4 @@
-//! The target as a service, active/passive or active/active, and what happens to its nodes.
+//! The target as an active/passive or active/active service, and the faults injected into its nodes.
 
 use std::net::SocketAddr;
 
@@ -11,18 +11,18 @@ use testkit::wait::until;
 use super::World;
 use crate::daemon::Stopped;
 
-/// Where the replicators talk to each other.
+/// The TCP port of the replication link.
 const REPLICATORS: u16 = 7789;
 pub const LUN: u8 = 1;
-/// How much of the disk the file system has, as mkfs.ext4 takes it.
+/// The size of the file system, in the format that mkfs.ext4 accepts.
 pub const FILE_SYSTEM: &str = "32m";
 
-/// What the second node does.
+/// The role of the second node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// It waits, and takes the address over.
+    /// The node stands by, and takes over the address on failover.
     Passive,
-    /// It serves at its own address.
+    /// The node serves at its own address.
     Active,
 }
 
@@ -36,25 +36,25 @@ impl Mode {
 pub enum Accident {
     Kill,
     PowerOff,
-    /// With two active nodes: to standby.
+    /// Moves the service. With two active nodes, puts one into standby.
     Move,
     End,
     Pause,
     Cut,
-    /// Both stay in the cluster.
+    /// Cuts the replication link. Both nodes stay in the cluster.
     ReplicatorsCut,
-    /// Both lose their power, and come back.
+    /// Both nodes lose power and restart.
     Blackout,
 }
 
 impl Accident {
-    /// Those that are neither a crash nor a move.
+    /// The faults that are neither a crash nor a move.
     pub const RARE: [Accident; 5] = [Self::End, Self::Pause, Self::Cut, Self::ReplicatorsCut, Self::Blackout];
 }
 
 /// Both nodes, with the service running.
 pub struct Service<'w> {
-    /// It goes on before the daemons are asked to end.
+    /// Declared first, so that a paused daemon resumes before the daemons are asked to stop.
     paused: Option<Stopped>,
     pub pair: Pair<'w>,
     pub mode: Mode,
@@ -62,7 +62,7 @@ pub struct Service<'w> {
 }
 
 impl<'w> Service<'w> {
-    /// As docs/how-to/ha-target.md has it.
+    /// Sets up the service as described in docs/how-to/ha-target.md.
     pub fn make(world: &'w World, pair: Pair<'w>, mode: Mode) -> Result<Self> {
         pair.made(1, &format!("--witness {} --token {}", THIRD.address(), world.options.token))?;
         pair.well()?;
@@ -104,7 +104,7 @@ impl<'w> Service<'w> {
         self.is_served_by(&[1, 2])
     }
 
-    /// `~` is a blank within a word.
+    /// Runs `pcs` on node `id`. A `~` in `line` stands for a space within an argument.
     fn pcs(&self, id: u8, line: &str) -> Result<()> {
         let words = line.split(' ').map(|word| word.replace('~', " "));
         self.pair.node(id).command("pcs").args(words).success().map(drop).with_context(|| self.pair.logs())
@@ -114,7 +114,7 @@ impl<'w> Service<'w> {
         self.pair.ask(id, "services.status", &json!({})).unwrap_or_default()
     }
 
-    /// Whether node `id` says that `nodes` have the clone, and that nothing is under way.
+    /// Whether node `id` reports that the clone runs on `nodes` and that no action is in flight.
     fn says_served_by(&self, id: u8, nodes: &[u8]) -> bool {
         let (status, names) = (self.status(id), nodes.iter().map(|&id| Host(id).address().to_string()));
         let owners: Value = names.collect();
@@ -122,14 +122,14 @@ impl<'w> Service<'w> {
         status["settled"] == true && status["services"].as_array().is_some_and(|all| all.iter().any(is_it))
     }
 
-    /// Waits until all of these say so.
+    /// Waits until each of `nodes` reports that exactly these nodes run the clone.
     fn is_served_by(&self, nodes: &[u8]) -> Result<()> {
         let all_say = || Ok(nodes.iter().all(|&id| self.says_served_by(id, nodes)).then_some(()));
         let served = until(PATIENCE, &format!("the nodes {nodes:?} serve"), all_say);
         served.with_context(|| format!("{}\n{}", self.status(nodes[0]), self.pair.logs()))
     }
 
-    /// Where initiators reach it while these nodes are there.
+    /// Returns the portals at which initiators reach the service while `nodes` are up.
     pub fn portals(&self, nodes: &[u8]) -> Vec<SocketAddr> {
         match self.mode {
             Mode::Passive => vec![(ADDRESSES[0], 3260).into()],
@@ -151,12 +151,12 @@ impl<'w> Service<'w> {
         }
     }
 
-    /// The node that has the service; `either` where both do.
+    /// Returns the node that runs the service, or `either` if both do.
     pub fn victim(&self, either: u8) -> Result<u8> {
         if self.mode == Mode::Active { Ok(either) } else { self.pair.well() }
     }
 
-    /// Gives the nodes that serve afterwards.
+    /// Injects a fault and returns the nodes that serve afterwards.
     pub fn strike(&mut self, accident: Accident, victim: u8) -> Result<Vec<u8>> {
         let other = 3 - victim;
         match (accident, self.mode) {
@@ -185,7 +185,7 @@ impl<'w> Service<'w> {
         Ok(vec![other])
     }
 
-    /// Afterwards both nodes have all data.
+    /// Undoes a fault and waits until both nodes are up to date.
     pub fn mend(&mut self, accident: Accident, victim: u8) -> Result<()> {
         match (accident, self.mode) {
             (Accident::Kill | Accident::End, _) => self.pair.node_mut(victim).launch()?,

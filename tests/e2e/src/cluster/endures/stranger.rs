@@ -1,4 +1,4 @@
-//! An initiator port that is not registered: it reads what the disk is and who has it, and may not write.
+//! An unregistered initiator port, which can read the disk's identity and reservations but must not be able to write.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,7 +14,8 @@ use crate::client::{Answer, Client, rw};
 const CONFLICT: u8 = 0x18;
 const OPTIMIZED: u8 = 0;
 const UNAVAILABLE: u8 = 3;
-/// READ KEYS, READ RESERVATION and READ FULL STATUS, which all have the generation; the serial number; the identifiers.
+/// READ KEYS, READ RESERVATION and READ FULL STATUS (each includes the generation), and INQUIRY for the serial number and
+/// identifiers.
 const QUESTIONS: [&[u8]; 5] = [
     &[0x5e, 0, 0, 0, 0, 0, 0, 4, 0, 0],
     &[0x5e, 1, 0, 0, 0, 0, 0, 4, 0, 0],
@@ -23,7 +24,7 @@ const QUESTIONS: [&[u8]; 5] = [
     &[0x12, 1, 0x83, 4, 0, 0],
 ];
 
-/// With the answers that each portal gave at first.
+/// The unregistered initiator, with the initial responses of each portal.
 pub struct Stranger<'w> {
     world: &'w World,
     first: BTreeMap<SocketAddr, Vec<Vec<u8>>>,
@@ -33,7 +34,7 @@ fn answers(client: &mut Client) -> Result<Vec<Vec<u8>>> {
     QUESTIONS.iter().map(|cdb| settled(client, cdb, &[], 1024)?.good()).collect()
 }
 
-/// The answer after all unit attentions: paths come and go, and the other initiator resets the unit.
+/// Repeats a command while it reports unit attentions, which occur because paths change and the other initiator resets the LUN.
 fn settled(client: &mut Client, cdb: &[u8], out: &[u8], read_bytes: u32) -> Result<Answer> {
     until(PATIENCE, "an answer that is no unit attention", || {
         Ok(Some(client.command(LUN, cdb, out, read_bytes)?).filter(|a| !matches!(a.sense, Some((6, ..)))))
@@ -49,7 +50,7 @@ fn states(client: &mut Client) -> Result<Vec<u8>> {
 }
 
 impl<'w> Stranger<'w> {
-    /// Demands that the initiator is registered at each portal, and holds the reservation.
+    /// Records the initial responses. Asserts that the main initiator is registered at each portal and holds the reservation.
     pub fn meet(world: &'w World, service: &Service<'_>) -> Result<Self> {
         let (mut stranger, portals) = (Stranger { world, first: BTreeMap::new() }, service.portals(&[1, 2]));
         for (group, &portal) in (1..).zip(&portals) {
@@ -71,10 +72,10 @@ impl<'w> Stranger<'w> {
         })
     }
 
-    /// Asks these nodes, which are all that serve.
+    /// Asserts that `nodes`, which are all the serving nodes, give the same responses as at first.
     pub fn finds_all_as_it_was(&self, service: &Service<'_>, nodes: &[u8]) -> Result<()> {
         for portal in service.portals(nodes) {
-            // The other initiator resets the unit when it loses a path, and what that aborts is never answered.
+            // The other initiator resets the LUN when it loses a path, and commands aborted by the reset get no response.
             let answered = until(PATIENCE, "all is answered", || match self.asks(service, portal, nodes) {
                 Err(e) if e.root_cause().is::<std::io::Error>() => Ok(None),
                 asked => asked.map(Some),

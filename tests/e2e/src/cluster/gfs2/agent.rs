@@ -1,4 +1,4 @@
-//! ocf:plinth:Filesystem as Pacemaker calls it: a clone on a volume that is no block device.
+//! Tests ocf:plinth:Filesystem as Pacemaker calls it, for a clone on a volume that is not a block device.
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
@@ -15,7 +15,7 @@ const INSTALLED: i32 = 5;
 const CONFIGURED: i32 = 6;
 const NOT_RUNNING: i32 = 7;
 
-/// Demands that an action ends with `code`, and gives what it said. `more` are variables without their `OCF_`.
+/// Asserts that an action exits with `code`, and returns its stderr. `more` holds variables without their `OCF_` prefix.
 fn ends(shared: &Shared<'_>, id: u8, action: &str, more: &[(&str, &str)], code: i32) -> Result<String> {
     let run = shared.on(id).node.plinth(&["ocf-filesystem", action])?;
     let run = run.env("OCF_RESKEY_directory", shared.at(id).join(""));
@@ -39,7 +39,7 @@ fn stops(shared: &Shared<'_>, id: u8, more: &[(&str, &str)]) -> Result<()> {
     ends(shared, id, "monitor", &[], NOT_RUNNING).map(drop)
 }
 
-/// A process that has run `script` with node 1's mount as `$0`, and sleeps.
+/// Starts a process that runs `script` with node 1's mount point as `$0` and then sleeps.
 fn user(shared: &Shared<'_>, script: &str) -> Result<Guard> {
     let run = Run::new("sh").args(["-ec", &format!("{script} sleep 600")]).arg(shared.at(1));
     let user = run.background(&shared.dir.join("users.log"))?;
@@ -63,7 +63,7 @@ fn starts(shared: &Shared<'_>) -> Result<()> {
     for wrong in [
         ("RESKEY_options", "lockproto=lock_nolock"),
         ("RESKEY_options", "acls"),
-        // No clone may have it.
+        // This type is not allowed in a clone.
         ("RESKEY_fstype", "xfs"),
         ("RESKEY_run_fsck", "force"),
     ] {
@@ -98,7 +98,7 @@ fn in_use(shared: &Shared<'_>) -> Result<()> {
     Ok(())
 }
 
-/// As that of a container, the copy does not go with the mount.
+/// Stops the resource while another mount namespace, such as a container's, has a copy that the unmount does not remove.
 fn copied(shared: &Shared<'_>) -> Result<()> {
     if !fs::read_to_string("/proc/thread-self/mounts")?.contains(" fusectl ") {
         Run::new("mount").args(["-t", "fusectl", "none", "/sys/fs/fuse/connections"]).success()?;
@@ -128,7 +128,7 @@ fn broken(shared: &mut Shared<'_>) -> Result<()> {
     ended_by(reader, &[libc::SIGTERM])
 }
 
-/// All of it.
+/// Runs all checks of the agent with GFS2.
 pub fn all(world: &World) -> Result<()> {
     let mut shared = Shared::on_volume(world, Plan { dead_ms: CALM, ..Plan::nodes(3) }, 2)?;
     starts(&shared)?;

@@ -1,4 +1,4 @@
-//! Backups of a GFS2 that all nodes write to.
+//! Tests of backing up a GFS2 file system while all nodes write to it.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -17,12 +17,12 @@ use crate::cluster::rig::{PATIENCE, Plan};
 
 const ALL: [u8; 3] = [1, 2, 3];
 const VOLUME_BYTES: usize = 72 * MIB as usize;
-/// Between two files of a node.
+/// The delay between two files written by a node.
 const PAUSE: Duration = Duration::from_millis(30);
-/// Of the file that is overwritten after the moment.
+/// The size of the file that is overwritten after the backup's point in time.
 const LARGE_BYTES: usize = 3 * MIB as usize;
 
-/// How many files each node has synced. A file says how many that were when it was begun.
+/// Counts the files that each node has synced. Each file records the counts at the time it was created.
 #[derive(Default)]
 struct Load {
     synced: [AtomicU64; 3],
@@ -57,7 +57,7 @@ impl Load {
         })
     }
 
-    /// All nodes write while `work` is done.
+    /// Runs `work` while all nodes write.
     fn during<T>(&self, shared: &Shared<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
         std::thread::scope(|scope| {
             let places = shared.places().into_iter().enumerate();
@@ -73,13 +73,13 @@ impl Load {
     }
 }
 
-/// Demands the files of one moment between two counts: none is missing that another one has seen.
+/// Asserts that the files match one point in time between two counts: no file is missing that another file has recorded.
 fn is_one_moment(at: &Path, (before, after): ([u64; 3], [u64; 3])) -> Result<()> {
     let (mut whole, mut needed, mut all) = ([0; 3], before, 0);
     for node in 0..3 {
         while let Ok(bytes) = fs::read(at.join(format!("{node}-{}", whole[node]))) {
             all += 1;
-            // It was being written.
+            // A short file was still being written.
             let Some((head, _)) = bytes.split_first_chunk::<24>().filter(|_| bytes.len() == 5024) else {
                 break;
             };
@@ -102,7 +102,7 @@ fn is_one_moment(at: &Path, (before, after): ([u64; 3], [u64; 3])) -> Result<()>
     Ok(())
 }
 
-/// Stock fsck.gfs2 with -n fails for a journal that it would have to replay.
+/// Asserts that the image is clean. Stock `fsck.gfs2 -n` fails if a journal needs replay.
 fn is_clean(image: &Path) -> Result<()> {
     let report = gfs2_check::check(&mut gfs2_kit::FileDisk::open(image, false)?)?;
     ensure!(report.is_clean(), "{report:?}");
@@ -117,7 +117,7 @@ fn has_room(shared: &Shared<'_>, id: u8) -> Result<bool> {
     Ok(shared.on(id).ok("lvs")?.contains("backup_"))
 }
 
-/// Each of these nodes writes to every third page of the large file: all of them come to each chunk.
+/// Each of the nodes writes to every third page of the large file, so that all of them touch every chunk.
 fn overwrite(shared: &Shared<'_>, ids: &[u8]) -> Result<()> {
     ids.iter().try_for_each(|id| {
         let file = File::options().write(true).open(shared.at(*id).join("large"))?;

@@ -1,7 +1,7 @@
-//! System calls from words, with what comes of them in words: two file systems can be asked the same.
+//! Runs system calls described as text and returns their results as text, so that two file systems can be compared.
 //!
-//! A step is calls with `;` between them. It runs on a thread of its own, as root or as who `@a`, `@b` or `@c` before it names;
-//! what its `open` gives is the file of the calls that follow.
+//! A step is a list of calls separated by `;`. It runs on its own thread, as root or as the user named by a leading `@a`, `@b` or
+//! `@c`. The calls after an `open` operate on the opened file.
 
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
@@ -16,12 +16,12 @@ use rustix::fs::{self, AtFlags, CWD, FileType, Gid, Mode, OFlags, Timespec, Uid,
 use super::rig::{at_once, pattern};
 use super::sys::{self, Mapping};
 
-/// Users: a name, a number that is their group's as well, and another group.
+/// The users: name, UID (also the primary GID) and supplementary GID.
 const USERS: [(&str, u32, u32); 3] = [("@a", 1001, 2000), ("@b", 1002, 1002), ("@c", 1003, 1001)];
-/// Times that are set on purpose are before this one.
+/// All timestamps that scripts set explicitly are earlier than this.
 const SET_BEFORE: i64 = 1_500_000_000;
 
-/// Does `work` in a folder, as a user.
+/// Runs `work` in a directory as `user`.
 pub fn within<T: Send>(folder: &Path, user: &str, work: impl Fn() -> Result<T> + Sync) -> Result<T> {
     let done = at_once([()], |()| {
         sys::own_folder()?;
@@ -38,7 +38,7 @@ pub fn within<T: Send>(folder: &Path, user: &str, work: impl Fn() -> Result<T> +
     done?.pop().context("no result")
 }
 
-/// Runs a step in a folder.
+/// Runs a step in a directory.
 pub fn step(folder: &Path, step: &str) -> Result<String> {
     let (user, calls) = step.split_once(' ').filter(|_| step.starts_with('@')).unwrap_or(("", step));
     within(folder, user, || {
@@ -55,7 +55,7 @@ pub fn step(folder: &Path, step: &str) -> Result<String> {
     })
 }
 
-/// With a zero before it, it is octal.
+/// Parses a number. A leading zero means octal.
 fn number(word: &str) -> io::Result<i64> {
     i64::from_str_radix(word, if word.starts_with('0') { 8 } else { 10 }).map_err(io::Error::other)
 }
@@ -166,7 +166,7 @@ fn of_names(words: &[&str], file: &mut Option<File>) -> io::Result<String> {
     Ok(String::new())
 }
 
-/// An ACL of the rights of the owner, of user `@b`, of the group, of the mask and of others, a digit each.
+/// Encodes an ACL from one permission digit each for the owner, user `@b`, the group, the mask and others.
 fn acl(digits: &str) -> Vec<u8> {
     let entries = [(1u16, u32::MAX), (2, USERS[1].1), (4, u32::MAX), (0x10, u32::MAX), (0x20, u32::MAX)];
     let given = entries.into_iter().zip(digits.bytes()).filter(|(_, digit)| digit.is_ascii_digit());
@@ -258,7 +258,7 @@ fn names(folder: &Path) -> io::Result<Vec<std::ffi::OsString>> {
     Ok(names)
 }
 
-/// All that is below a folder, and itself.
+/// Lists a directory and everything below it.
 fn tree(folder: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
     let (mut all, mut next) = (Vec::new(), vec![PathBuf::from(".")]);
     while let Some(path) = next.pop() {
@@ -271,7 +271,7 @@ fn tree(folder: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
     Ok(all)
 }
 
-/// A line for each file below a folder, with what is in it.
+/// Returns one line for each file below a directory, with a digest of its contents.
 pub fn contents(folder: &Path) -> Result<Vec<String>> {
     let line = |(path, of): (PathBuf, Metadata)| {
         let bytes =
@@ -281,12 +281,12 @@ pub fn contents(folder: &Path) -> Result<Vec<String>> {
     tree(folder)?.into_iter().map(line).collect()
 }
 
-/// The times of the inodes below a folder at the last look.
+/// The timestamps of the inodes below a directory at the previous check.
 #[derive(Default)]
 pub struct Watcher(BTreeMap<u64, [(i64, i64); 2]>);
 
 impl Watcher {
-    /// A line for each file, which says which of its times have changed.
+    /// Returns one line for each file, which says which of its timestamps have changed.
     pub fn look(&mut self, folder: &Path) -> Result<Vec<String>> {
         let before = std::mem::take(&mut self.0);
         let line = |(path, of): (PathBuf, Metadata)| {

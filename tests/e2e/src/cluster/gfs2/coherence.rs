@@ -22,7 +22,7 @@ use super::sys::Mapping;
 use crate::cluster::World;
 
 const BOTH: [u8; 2] = [1, 2];
-/// For each run.
+/// The number of steps per run.
 const STEPS: u32 = 150;
 /// The file stays below this size.
 const MAPPED: usize = 1 << 20;
@@ -39,7 +39,7 @@ enum Call {
     AppendByFlag,
     Truncate,
     Allocate,
-    /// The kernel never asks for the size in this call and the following ones, so they take a lock first.
+    /// The kernel never refreshes the size in this call and the following ones, so they take a lock first.
     AppendAndTell,
     SendTail,
     CopyTail,
@@ -69,7 +69,7 @@ const CALLS: [Call; 16] = {
     ]
 };
 
-/// The file as one node has it open.
+/// One node's open descriptors and mapping of the file.
 struct Descriptors {
     file: File,
     appender: File,
@@ -244,7 +244,7 @@ fn appends_stay_whole(shared: &Shared<'_>, calls: usize) -> Result<()> {
     Ok(())
 }
 
-/// An ordinary user meets a quota limit through a mapping, and an immutable file.
+/// Checks that a quota limit (reached through a mapping) and the immutable flag both hold against an unprivileged user.
 fn limits_hold(shared: &Shared<'_>) -> Result<()> {
     let (sparse, protected) = (open(&shared.at(1).join("sparse"))?, open(&shared.at(1).join("protected"))?);
     [&sparse, &protected]

@@ -1,4 +1,4 @@
-//! One file that is read and changed in all ways, beside a model of it.
+//! Reads and modifies one file in every possible way, and compares it with a model.
 
 use std::fs::File;
 use std::io::Write;
@@ -14,13 +14,14 @@ use super::rig::{Shared, at_once, open, pattern};
 use super::sys::Mapping;
 use crate::cluster::World;
 
-/// For each run.
+/// The number of steps per run.
 const STEPS: u32 = 280;
 const PAGE: usize = 4096;
-/// Steps stay below one of these for a while: about what a dinode holds, some blocks, and more than a dinode points to.
+/// Size limits that each apply for a number of steps: about a dinode's capacity, several blocks, and more than a dinode
+/// addresses.
 const SIZES: [usize; 4] = [5000, 70_000, 300_000, 2_300_000];
 
-/// Numbers from a seed.
+/// A seeded random number generator.
 pub struct Dice(SeededRandom);
 
 impl Dice {
@@ -76,7 +77,7 @@ const KINDS: [Kind; 18] = {
     ]
 };
 
-/// The file as one node has it.
+/// The file as opened on one node.
 struct Open {
     path: PathBuf,
     file: File,
@@ -101,7 +102,7 @@ pub fn put(model: &mut Vec<u8>, at: usize, bytes: &[u8]) {
 }
 
 impl Open {
-    /// As programs do, it asks for the size first.
+    /// Maps the file after querying its size, as real programs do.
     fn map(&self, model: &[u8], writes: bool) -> Result<Mapping> {
         let size = self.file.metadata()?.len();
         ensure!(size == model.len() as u64, "its size is {size}, not {}", model.len());
@@ -159,7 +160,7 @@ impl Open {
     }
 }
 
-/// Each step on one of these mounts; in the end the file is its model on all of `readers`.
+/// Runs each step on one of `mounts`. Afterwards the file must match the model on all `readers`.
 fn exercise(seed: u64, steps: u32, mounts: &[PathBuf], readers: &[PathBuf]) -> Result<()> {
     let (name, mut dice, mut model, mut past) =
         (format!("file{seed}"), Dice::new(seed), Vec::new(), Vec::new());

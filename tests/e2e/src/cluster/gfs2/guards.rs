@@ -1,4 +1,4 @@
-//! What keeps a device from being used twice, and a daemon from waiting for itself.
+//! Tests of the guards that stop a device from being used twice and a daemon from deadlocking on its own mount.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -17,7 +17,7 @@ use crate::cluster::rig::PATIENCE;
 
 const ALONE: &str = "lockproto=lock_nolock";
 
-/// A loop device, until this is dropped.
+/// A loop device that is detached on drop.
 struct Looped(String);
 
 impl Looped {
@@ -61,7 +61,7 @@ fn protected(shared: &Shared<'_>) -> Result<()> {
     shared.unmount(&[1])
 }
 
-/// Another file system with the same lock table; and a freeze whose command has gone before it heard the answer.
+/// Checks a second file system with the same lock table, and a freeze whose client exits before it has seen the reply.
 fn in_the_cluster(shared: &Shared<'_>) -> Result<()> {
     let other = shared.dir.join("other");
     sparse_file(&other, 40 * MIB)?;
@@ -95,7 +95,7 @@ fn copies_and_tools(shared: &Shared<'_>) -> Result<()> {
     shared.mount(&[1], "rw")?;
     shared.unmount(&[2])?;
     shared.on(2).ok(&format!("tunegfs2 -o locktable=mycluster:copy {copy}"))?;
-    // The loop device hides node 1's mount from the local checks, as another machine would.
+    // The loop device hides node 1's mount from the local checks, as if the mount were on another host.
     let device = Looped::of(&shared.image.0, "-f")?;
     for tool in ["fsck.gfs2 -y", "mkfs.gfs2 -O -p lock_nolock -J 8", "tunegfs2 -L a:b"] {
         refuses(&shared.on(2).run(&format!("{tool} {}", device.0))?, "node 1 has it mounted")?;
@@ -147,7 +147,7 @@ fn mapped_pages(shared: &Shared<'_>) -> Result<()> {
     comes("it is closed", || Ok(shared.on(1).ok("gfs2_tool list")?.is_empty()))
 }
 
-/// The daemon could not look up the callers of such a mount.
+/// Checks that a mount from another PID namespace is refused, because the daemon could not look up its callers.
 fn other_pid_namespace(shared: &Shared<'_>) -> Result<()> {
     let mount = shared.on(1).node.command("unshare").args(["--pid", "--fork", "--mount-proc"]);
     let mount =
@@ -155,7 +155,7 @@ fn other_pid_namespace(shared: &Shared<'_>) -> Result<()> {
     refuses(&mount.output()?, "another PID namespace")
 }
 
-/// The device number is the same on one node after the other; on one machine, they cannot both have it.
+/// Two nodes can use the same device number in turn, but not concurrently on one host.
 fn numbered(shared: &Shared<'_>) -> Result<()> {
     let mount = |id| shared.run(id, &format!("mount.gfs2 -o minor=1234 {}", shared.device));
     for (id, other) in [(1, 2), (2, 1)] {
@@ -170,7 +170,7 @@ fn numbered(shared: &Shared<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The inner one is closed first. The daemon is one that sees the mounts.
+/// Checks that the inner of two nested file systems is closed first. This test uses a daemon that can see the mounts.
 fn nested(world: &World, shared: &Shared<'_>) -> Result<()> {
     let mut node = Node::start(&world.programs, &shared.dir.join("alone"), None)?;
     let (outer, inner, file) = (shared.at(1), shared.at(2), shared.at(1).join("inner"));
@@ -178,7 +178,7 @@ fn nested(world: &World, shared: &Shared<'_>) -> Result<()> {
         node.command("mount.gfs2").args(["-o", ALONE]).args([device, at]).success()
     };
     let unmount = |node: &Node, at: &Path| {
-        // The kernel closes the files of a ring a moment after its process has ended.
+        // The kernel closes the files of an io_uring shortly after its process has exited.
         comes("it is not in use", || Ok(node.command("umount.fuse.gfs2").arg(at).output()?.ok()))
     };
     mount(&node, &shared.image.0, &outer)?;
@@ -199,12 +199,12 @@ fn nested(world: &World, shared: &Shared<'_>) -> Result<()> {
     mount(&node, &file, &inner)?;
     ensure!(fs::read(inner.join("late"))? == b"late", "what was written before the daemon's end is lost");
     ensure!(fs::read(inner.join("mapped"))? == b"new", "a mapped write before SIGTERM is lost");
-    // Its files on its own mount are closed when nobody answers any more.
+    // The killed daemon's files on its own mount are closed when the mount no longer has a server.
     node.kill()?;
     [&inner, &outer].into_iter().try_for_each(|at| unmount(&node, at))
 }
 
-/// All of it.
+/// Runs all checks of the mount guards.
 pub fn all(world: &World) -> Result<()> {
     let shared = Shared::on_file(world, 2, CALM)?;
     twice(&shared)?;

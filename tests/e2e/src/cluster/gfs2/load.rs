@@ -1,4 +1,4 @@
-//! Nodes that write and sync without a pause, and what has to be there afterwards.
+//! A workload in which nodes write and sync continuously, and the checks of what must survive.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -11,9 +11,9 @@ use anyhow::{Context, Result, anyhow, ensure};
 
 use super::rig::{Shared, comes, pattern};
 
-/// Files of a writer that stay.
+/// The number of recent files that a writer retains.
 const KEPT: u64 = 6;
-/// What a round adds to its log.
+/// The number of bytes that each round appends to the writer's log.
 const RECORD: usize = 100;
 
 #[derive(Default)]
@@ -22,7 +22,7 @@ struct Progress {
     ends: AtomicBool,
 }
 
-/// One node's writer. All of them use one folder.
+/// One node's writer. All writers share one directory.
 pub struct Writer {
     name: String,
     progress: Arc<Progress>,
@@ -49,7 +49,7 @@ fn write(at: &Path, name: &str, progress: &Progress) -> io::Result<()> {
 }
 
 impl Writer {
-    /// One on each of these nodes; they have synced something.
+    /// Starts a writer on each of the nodes, and waits until all have synced some files.
     pub fn start(shared: &Shared<'_>, ids: &[u8], name: &str) -> Result<Vec<Writer>> {
         let start = |id: &u8| {
             let (name, progress, at) = (format!("{name}{id}"), Arc::<Progress>::default(), shared.at(*id));
@@ -65,7 +65,7 @@ impl Writer {
         self.progress.synced.load(Ordering::Acquire)
     }
 
-    /// Waits for so many more rounds.
+    /// Waits until the writer has completed `rounds` more rounds.
     pub fn goes_on(&mut self, rounds: u64) -> Result<()> {
         let end = self.synced() + rounds;
         comes(&format!("{} goes on", self.name), || {
@@ -77,7 +77,7 @@ impl Writer {
         })
     }
 
-    /// Ends it; how it went.
+    /// Stops the writer and returns its result.
     pub fn end(&mut self) -> Result<io::Result<()>> {
         self.progress.ends.store(true, Ordering::Release);
         self.thread
@@ -85,7 +85,8 @@ impl Writer {
             .map_or(Ok(Ok(())), |thread| thread.join().map_err(|_| anyhow!("a writer panicked")))
     }
 
-    /// Ends it, and demands that this mount has all that it synced. It has met no error, unless it `has_lost` its mount.
+    /// Stops the writer and asserts that the mount `at` has everything it synced. Errors are allowed only if it `has_lost` its
+    /// mount.
     pub fn is_whole(&mut self, at: &Path, has_lost: bool) -> Result<()> {
         let ended = self.end()?;
         ensure!(has_lost || ended.is_ok(), "{}: {ended:?}", self.name);

@@ -1,4 +1,4 @@
-//! Locks of programs, across nodes.
+//! Tests of application file locks across nodes.
 
 use std::fs::File;
 use std::io;
@@ -15,14 +15,14 @@ use super::sys::{self, Lock, fcntl};
 use crate::cluster::World;
 
 const ALL: Lock = (F_WRLCK, 0, 0);
-/// Of each node, for each run.
+/// The number of increments per node and run.
 const INCREMENTS: u32 = 40;
 
-/// A call on a thread of its own.
+/// A blocking call that runs on its own thread.
 pub struct Waiter<T>(i32, JoinHandle<io::Result<T>>);
 
 impl<T: Send + 'static> Waiter<T> {
-    /// Returns when it sleeps; it must not have ended.
+    /// Starts `call` and returns once it blocks. Fails if the call finishes instead.
     pub fn begin(call: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<Self> {
         let (tell, told) = channel();
         let thread = std::thread::spawn(move || {
@@ -43,7 +43,7 @@ impl<T: Send + 'static> Waiter<T> {
         Ok(())
     }
 
-    /// One that its program handles.
+    /// Asserts that the call keeps waiting after a signal that its process handles.
     pub fn outlasts_a_signal(&self) -> Result<()> {
         super::sys::interrupt(self.0)?;
         std::thread::sleep(std::time::Duration::from_millis(300));
@@ -84,7 +84,7 @@ fn ranges(shared: &Shared<'_>) -> Result<()> {
     fcntl(&b, F_SETLK, (F_RDLCK, 12, 1))?;
     let other = open(&shared.at(1).join("ranges"))?;
     fails("another owner on the same node", fcntl(&other, F_OFD_SETLK, (F_WRLCK, 10, 1)), EAGAIN)?;
-    // Any descriptor of the file takes the locks of its process along.
+    // Closing any descriptor of the file releases the process's locks.
     drop(other);
     sees(&b, (F_WRLCK, 0, 20), None)?;
     drop((b, c));
@@ -98,7 +98,7 @@ fn waits(shared: &Shared<'_>) -> Result<()> {
     let patient = Waiter::begin(move || fcntl(&b, F_SETLKW, (F_WRLCK, 5, 1)).map(|_| b))?;
     let own = c.try_clone()?;
     let other = Waiter::begin(move || Ok((fcntl(&own, F_SETLKW, (F_WRLCK, 7, 1)), own)))?;
-    // It may have ended by now.
+    // The thread may have exited by now.
     comes("a signal ends the wait", || Ok(sys::interrupt(other.0).is_err() || other.waits().is_err()))?;
     let (interrupted, _open) = other.end()??;
     fails("a wait with a signal", interrupted, libc::EINTR)?;
@@ -130,7 +130,7 @@ fn holder_dies(shared: &Shared<'_>) -> Result<()> {
     let [_, b, c] = files(shared, "held")?;
     let holder = sys::holder(&shared.at(1).join("held"))?;
     sees(&b, ALL, Some(ALL))?;
-    // A node that mounts hears of what there is.
+    // A node that mounts later must learn about existing locks.
     drop(c);
     shared.unmount(&[3])?;
     shared.mount(&[3], "rw")?;
@@ -143,7 +143,7 @@ fn holder_dies(shared: &Shared<'_>) -> Result<()> {
     Ok(whole.end()??)
 }
 
-/// All nodes count one number up, each under the lock.
+/// All nodes increment one counter under the lock.
 fn counter(shared: &Shared<'_>, increments: u32) -> Result<()> {
     let files = files(shared, "counter")?;
     files[0].write_all_at(&[0; 4], 0)?;

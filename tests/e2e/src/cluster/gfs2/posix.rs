@@ -1,4 +1,4 @@
-//! The same calls on GFS2 and on the kernel's ext4, which says what is right.
+//! Runs the same calls on GFS2 and on the kernel's ext4, which serves as the reference.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -14,9 +14,9 @@ use super::rig::{MIB, Shared, at_once};
 use super::{scripts, sys};
 use crate::cluster::World;
 
-/// Scripts that run side by side.
+/// The number of scripts that run concurrently.
 const THREADS: usize = 4;
-/// Of a random script, for each run.
+/// The number of steps in a random script, per run.
 const STEPS: u32 = 120;
 
 /// A mounted ext4.
@@ -46,13 +46,14 @@ fn make_folder(path: &Path) -> Result<()> {
     Ok(std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o777))?)
 }
 
-/// Returns when the clock that the kernel stamps files with is past the present.
+/// Waits until the coarse clock, which the kernel uses for file timestamps, has passed the current time.
 fn tick() {
     let now = clock_gettime(ClockId::Realtime);
     testkit::wait::wait_for("the coarse clock ticks", || clock_gettime(ClockId::RealtimeCoarse) > now);
 }
 
-/// What each step said and left behind, and what the files have in the end. The mounts take turns, and another one may watch.
+/// Returns each step's result and resulting state, then the final file contents. Steps rotate through `turns`, and the state is
+/// read through `watching`, which may be another mount.
 fn follow(
     script: &[String],
     folder: &str,
@@ -74,7 +75,7 @@ fn follow(
     Ok(all)
 }
 
-/// The first step after which there is a difference.
+/// Describes the first step whose results differ.
 fn difference(script: &[String], ours: &[Vec<String>], right: &[Vec<String>]) -> Option<String> {
     let place = ours.iter().zip(right).position(|(ours, right)| ours != right)?;
     let only = |one: &[String], other: &[String]| -> Vec<String> {
@@ -123,7 +124,7 @@ pub fn suite(world: &World) -> Result<()> {
     shared.end(&[1, 2, 3])
 }
 
-/// Steps among few names, all of which begin with `own`.
+/// Generates random steps over a small set of names that all start with `own`.
 fn generate(seed: u64, own: &str, steps: u32) -> Vec<String> {
     let mut dice = Dice::new(seed);
     let one = |_| {
@@ -150,7 +151,7 @@ fn generate(seed: u64, own: &str, steps: u32) -> Vec<String> {
     (0..steps).map(one).collect()
 }
 
-/// Each step on one of these mounts.
+/// Runs each step in a randomly chosen one of `folders`.
 fn play(script: &[String], folders: &[PathBuf]) -> Result<Vec<Vec<String>>> {
     let mut dice = Dice::new(script.len() as u64);
     script.iter().map(|line| Ok(vec![step(&folders[dice.below(folders.len())], line)?])).collect()
@@ -160,7 +161,7 @@ pub fn random(world: &World) -> Result<()> {
     let shared = Shared::of_three(world)?;
     let (oracle, places) = (Oracle::mount(&shared.dir)?, shared.places());
     shared.mount(&[1, 2, 3], "rw")?;
-    // The scripts that run side by side in one folder, each with its mounts.
+    // Each variant lists the scripts that run concurrently in one directory, with the mounts that each script uses.
     let ways: [(&str, Vec<&[PathBuf]>); 3] =
         [("one", vec![&places[..1]]), ("any", vec![&places]), ("all", places.chunks(1).collect())];
     for (round, (name, players)) in (1..).zip(ways) {

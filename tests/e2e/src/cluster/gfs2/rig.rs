@@ -1,4 +1,4 @@
-//! A cluster with one GFS2, which each node mounts in a folder of its own.
+//! A cluster fixture with one GFS2 file system, which each node mounts on its own directory.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
@@ -16,12 +16,12 @@ use crate::cluster::rig::{Cluster, Member, PATIENCE, Plan};
 use crate::cluster::storage::{DATA, QUORUM, Storage};
 use crate::cluster::{NODES_MAX, World};
 
-/// The cluster's folder.
+/// The name of the cluster's directory.
 const NAME: &str = "gfs2";
 pub const MIB: u64 = 1 << 20;
-/// Where the only volume of a group begins.
+/// The offset of a volume group's only volume.
 const VOLUME_AT: u64 = MIB;
-/// After which a silent node is dead, in milliseconds: where nobody dies, and where that is waited for.
+/// Token timeouts in milliseconds: `CALM` for tests in which no node dies, and `DEADLY` for tests that wait for a failure.
 pub const CALM: u64 = 10_000;
 pub const DEADLY: u64 = 2500;
 
@@ -29,10 +29,10 @@ fn mount_point(dir: &Path, id: u8) -> PathBuf {
     dir.join(format!("{id}/mnt"))
 }
 
-/// Runs a case with mounts of its own. They are detached when it ends or is interrupted.
+/// Runs a case in a private mount namespace. Its mounts are detached when it finishes or is interrupted.
 pub fn apart(world: &World, case: fn(&World) -> Result<()>) -> Result<()> {
     let dir = world.scratch.at().join(NAME);
-    // Most are not mounted.
+    // Ignore errors, because most of these directories are not mounted.
     let tear_off = || (1..=NODES_MAX).for_each(|id| _ = sys::tear_off(&mount_point(&dir, id)));
     let watched = || {
         sys::own_mounts()?;
@@ -55,7 +55,7 @@ pub fn apart(world: &World, case: fn(&World) -> Result<()>) -> Result<()> {
     at_once([()], |()| watched()).map(drop)
 }
 
-/// Does `work` for all of them, each on a thread of its own.
+/// Runs `work` for all items concurrently, each on its own thread.
 pub fn at_once<T: Send, R: Send>(
     all: impl IntoIterator<Item = T>,
     work: impl Fn(T) -> Result<R> + Sync,
@@ -67,12 +67,12 @@ pub fn at_once<T: Send, R: Send>(
     })
 }
 
-/// Waits until it is so.
+/// Waits until the condition is true.
 pub fn comes(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
     until(PATIENCE, what, || Ok(is_so()?.then_some(())))
 }
 
-/// Demands that a call fails with that number.
+/// Asserts that a call failed with `errno`.
 pub fn fails<T, E: Into<io::Error>>(what: &str, done: Result<T, E>, errno: i32) -> Result<()> {
     let error = done.err().map(Into::into);
     let right = io::Error::from_raw_os_error(errno);
@@ -83,19 +83,19 @@ pub fn fails<T, E: Into<io::Error>>(what: &str, done: Result<T, E>, errno: i32) 
     Ok(())
 }
 
-/// Demands that a command fails, with these words.
+/// Asserts that a command failed with output containing `words`.
 pub fn refuses(said: &Output, words: &str) -> Result<()> {
     ensure!(!said.ok() && said.text().contains(words), "no refusal with {words:?}: {}", said.text());
     Ok(())
 }
 
-/// Opens a file for reading and writing; it is made where there is none.
+/// Opens a file for reading and writing, and creates it if it does not exist.
 pub fn open(path: &Path) -> Result<File> {
     let file = File::options().read(true).write(true).create(true).truncate(false).open(path);
     file.with_context(|| path.display().to_string())
 }
 
-/// Bytes without a zero, others for each seed.
+/// Returns non-zero bytes that depend on the seed.
 pub fn pattern(seed: u64, len: usize) -> Vec<u8> {
     let turn: Vec<u8> =
         (0..251).map(|place| ((seed + place * (seed / 251 % 250 + 1)) % 251 + 1) as u8).collect();
@@ -104,19 +104,19 @@ pub fn pattern(seed: u64, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// See the module.
+/// A cluster and the GFS2 file system that its nodes share.
 pub struct Shared<'a> {
     pub cluster: Cluster<'a>,
     pub dir: PathBuf,
-    /// What the nodes mount.
+    /// The device that the nodes mount.
     pub device: String,
-    /// The file that has it, and where in it.
+    /// The file that holds the file system, and the offset within that file.
     pub image: (PathBuf, u64),
     _storage: Option<Storage>,
 }
 
 impl<'a> Shared<'a> {
-    /// On a file that all nodes open, with a journal for each. Nobody has mounted it.
+    /// Creates an unmounted file system in a file that all nodes open, with one journal per node.
     pub fn on_file(world: &'a World, nodes: u8, dead_ms: u64) -> Result<Self> {
         let cluster = world.cluster(NAME, &Plan { dead_ms, ..Plan::nodes(nodes) })?;
         let dir = world.scratch.at().join(NAME);
@@ -127,7 +127,7 @@ impl<'a> Shared<'a> {
             .make(nodes)
     }
 
-    /// On a clustered volume of 24 MiB for each journal, on a LUN of 96 MiB whose target fences.
+    /// Creates the file system on a clustered volume with 24 MiB per journal, on a 96 MiB LUN whose target is the fence device.
     pub fn on_volume(world: &'a World, plan: Plan, journals: u8) -> Result<Self> {
         let (dir, storage) = (world.scratch.at().join(NAME), world.storage_of("san-gfs2", 97 * MIB)?);
         for id in 1..=plan.nodes {
@@ -154,7 +154,7 @@ impl<'a> Shared<'a> {
         one.ok(&format!("vgcreate -cy -s 1M vg {lun}"))?;
         one.ok(&format!("lvcreate -y -L {}M -n data vg", 24 * journals))?;
         let image = (storage.data.clone(), VOLUME_AT);
-        // Through the daemon's control socket, mkfs.gfs2 is slow.
+        // Attach first, because mkfs.gfs2 is slow through the daemon's control socket.
         one.ok("plinth attach /dev/vg/data")?;
         let shared = Shared { cluster, dir, device: "/dev/vg/data".into(), image, _storage: Some(storage) }
             .make(journals)?;
@@ -162,7 +162,7 @@ impl<'a> Shared<'a> {
         Ok(shared)
     }
 
-    /// Of three nodes that stay, on what the options say.
+    /// Creates a file system for three nodes that do not fail, on a file or a volume as the options select.
     pub fn of_three(world: &'a World) -> Result<Self> {
         match world.options.on_volume {
             true => Shared::on_volume(world, Plan { dead_ms: CALM, ..Plan::nodes(3) }, 4),
@@ -181,22 +181,22 @@ impl<'a> Shared<'a> {
         self.cluster.member(id)
     }
 
-    /// Where a node mounts it.
+    /// Returns a node's mount point.
     pub fn at(&self, id: u8) -> PathBuf {
         mount_point(&self.dir, id)
     }
 
-    /// Where each of them does.
+    /// Returns the mount points of all nodes.
     pub fn places(&self) -> Vec<PathBuf> {
         self.cluster.ids().into_iter().map(|id| self.at(id)).collect()
     }
 
-    /// A command on a node, with its mount point as the last word.
+    /// Runs a command on a node, with the node's mount point as the last argument.
     pub fn run(&self, id: u8, command: &str) -> Result<Output> {
         self.on(id).run(&format!("{command} {}", self.at(id).display()))
     }
 
-    /// The same, which has to succeed.
+    /// Like `run`, but the command must succeed.
     pub fn ok(&self, id: u8, command: &str) -> Result<String> {
         self.on(id).ok(&format!("{command} {}", self.at(id).display()))
     }
@@ -214,7 +214,7 @@ impl<'a> Shared<'a> {
         Ok(())
     }
 
-    /// Starts daemons that have ended, whose mounts are still there; returns when they have the device.
+    /// Removes the stale mounts of dead daemons, restarts the daemons, and waits until they have the device.
     pub fn revive(&mut self, ids: &[u8]) -> Result<()> {
         for &id in ids {
             self.ok(id, "umount.fuse.gfs2")?;
@@ -227,7 +227,8 @@ impl<'a> Shared<'a> {
         Ok(())
     }
 
-    /// Demands that our checker finds no fault in a copy of the device, and no journal to replay. Inodes may wait to be freed.
+    /// Asserts that Plinth's checker finds no errors and no journal to replay in a copy of the device. Returns the unlinked
+    /// inodes that are yet to be freed.
     pub fn is_replayed(&self) -> Result<Vec<u64>> {
         let (copy, mut device) = (self.dir.join("copy"), File::open(&self.image.0)?);
         device.seek(SeekFrom::Start(self.image.1))?;
@@ -237,10 +238,10 @@ impl<'a> Shared<'a> {
         Ok(report.unlinked)
     }
 
-    /// These nodes unmount it, and both checkers find nothing.
+    /// Unmounts the file system on the nodes, and asserts that neither checker finds errors.
     pub fn end(&self, ids: &[u8]) -> Result<()> {
         self.unmount(ids)?;
-        // What a node had not freed at its end is left to the next mount, and fsck.gfs2 takes that for a fault.
+        // Inodes that a node had not yet freed are left to the next mount, and fsck.gfs2 reports them as errors.
         comes("all inodes without a name are freed", || {
             if self.is_replayed()?.is_empty() {
                 return Ok(true);

@@ -1,4 +1,4 @@
-//! What users of shared file systems run into.
+//! Tests of situations that users of shared file systems commonly run into.
 
 use std::fs::{self, File, Permissions};
 use std::io::{IoSliceMut, Read, Write};
@@ -15,14 +15,14 @@ use crate::cluster::World;
 
 const BOTH: [u8; 2] = [1, 2];
 const OPTIONS: &str = "quota=on";
-/// Of each node, for each run.
+/// The number of lines per node and run.
 const LINES: u32 = 400;
 
 fn numbers(shared: &Shared<'_>, id: u8) -> Result<Vec<u64>> {
     (0..100).map(|n| Ok(fs::metadata(shared.at(id).join(format!("many/{n}")))?.ino())).collect()
 }
 
-/// Inode numbers and handles are the same on all nodes, and with another daemon.
+/// Inode numbers and file handles are the same on all nodes, and after a daemon restart.
 fn identities(shared: &mut Shared<'_>) -> Result<()> {
     let folder = shared.at(1).join("many");
     fs::create_dir(&folder)?;
@@ -66,7 +66,7 @@ fn appends(shared: &Shared<'_>, lines: u32) -> Result<()> {
     Ok(())
 }
 
-/// Of those who make a name at the same time, one does; and a name that is renamed over is always there.
+/// Exactly one of the concurrent exclusive creates of a name succeeds, and a name that is being replaced by rename always exists.
 fn races(shared: &Shared<'_>) -> Result<()> {
     let made = at_once(BOTH, |id| {
         let make = |n| match File::create_new(shared.at(id).join(format!("many/once{n}"))) {
@@ -89,7 +89,7 @@ fn races(shared: &Shared<'_>) -> Result<()> {
     .map(drop)
 }
 
-/// What is written to a mapping that stays is seen in the other node's, without msync(2).
+/// Writes to a long-lived mapping are visible in the other node's mapping without msync(2).
 fn mappings(shared: &Shared<'_>) -> Result<()> {
     fs::write(shared.at(1).join("mapped"), [0; 9000])?;
     let map = |id| anyhow::Ok(Mapping::new(&open(&shared.at(id).join("mapped"))?, 9000, true)?);
@@ -157,7 +157,7 @@ fn into_contended_mapping(shared: &Shared<'_>) -> Result<()> {
         }
         while !is_finished.load(Ordering::Relaxed) {
             file.write_all_at(b"x", SIZE as u64)?;
-            // The source moves too, so that reads wait with their buffers pinned.
+            // The source file's glock moves too, so that reads wait with their buffers pinned.
             open(&shared.at(id).join("source"))?.write_all_at(&content[..1], 0)?;
         }
         Ok(())
@@ -165,7 +165,7 @@ fn into_contended_mapping(shared: &Shared<'_>) -> Result<()> {
     .map(drop)
 }
 
-/// One user writes on both nodes: neither lets it have more than the limit, whatever it knows of the other one.
+/// One user writes on both nodes. Neither node allows more than the limit, whatever it knows about the other's usage.
 fn quotas(shared: &Shared<'_>) -> Result<()> {
     fs::set_permissions(shared.at(1), fs::Permissions::from_mode(0o777))?;
     shared.ok(1, "gfs2_quota limit -u 1001 -l 4 -f")?;
@@ -190,7 +190,7 @@ fn quotas(shared: &Shared<'_>) -> Result<()> {
     shared.ok(2, "gfs2_quota check -f").map(drop)
 }
 
-/// The kernel of the first node knows the old owner, and would let that make a program of root's.
+/// Node 1's kernel still caches the old owner, and on its own would let that user make the file setuid root.
 fn owners(shared: &Shared<'_>) -> Result<()> {
     let file = open(&shared.at(1).join("given"))?;
     fchown(&file, Some(1001), Some(1001))?;
@@ -201,7 +201,7 @@ fn owners(shared: &Shared<'_>) -> Result<()> {
     })
 }
 
-/// The image gets its room back: by `fstrim` on one node, and at once on another one.
+/// Freed space is returned to the image: through `fstrim` on one node, and immediately with `discard` on another.
 fn discards(shared: &Shared<'_>) -> Result<()> {
     let taken = || anyhow::Ok(fs::metadata(&shared.image.0)?.blocks() * 512);
     shared.mount(&[3], "quota=on,discard,dirsync")?;
@@ -235,7 +235,7 @@ pub fn all(world: &World) -> Result<()> {
     shared.end(&BOTH)
 }
 
-/// A file has more blocks than its inode says, which is found when it is removed.
+/// Corrupts an inode so that its block count is too low. Removing the file detects the corruption.
 pub fn damaged(world: &World) -> Result<()> {
     const BLOCKS_AT: u64 = 64;
     let shared = Shared::on_file(world, 2, CALM)?;

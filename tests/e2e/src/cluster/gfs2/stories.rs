@@ -1,4 +1,4 @@
-//! What is done to a mounted file system, and what happens to its nodes.
+//! Tests of administrative operations on a mounted file system, and of node failures.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -18,14 +18,14 @@ use crate::cluster::storage::LABEL;
 
 const ALL: [u8; 3] = [1, 2, 3];
 
-/// Bytes of the file system and those that are free, once these nodes have told of theirs.
+/// Syncs the nodes' usage statistics, then returns the file system's total and free bytes.
 fn space(shared: &Shared<'_>, ids: &[u8]) -> Result<(u64, u64)> {
     ids.iter().try_for_each(|id| shared.ok(*id, "gfs2_tool sync").map(drop))?;
     let all = rustix::fs::statvfs(shared.at(ids[0]))?;
     Ok((all.f_blocks * all.f_frsize, all.f_bfree * all.f_frsize))
 }
 
-/// A third node and two journals, on a file system that is full: each refusal names the next step.
+/// Adds a third node to a full file system with two journals. Each refusal must name the next step.
 fn grows(shared: &Shared<'_>) -> Result<()> {
     refuses(&shared.run(3, &format!("mount.gfs2 {}", shared.device))?, "gfs2_jadd")?;
     let (mut file, piece) = (File::create(shared.at(2).join("fill"))?, pattern(1, MIB as usize));
@@ -89,7 +89,7 @@ pub fn kept(world: &World) -> Result<()> {
     shared.end(&ALL)
 }
 
-/// The first node dies under load, with a lock and with a file that has no name any more.
+/// Node 1 dies under load while it holds a lock and has an unlinked file open.
 fn one_dies(shared: &mut Shared<'_>) -> Result<()> {
     let mut large = open(&shared.at(1).join("large"))?;
     large.write_all(&pattern(1, 8 * MIB as usize))?;
