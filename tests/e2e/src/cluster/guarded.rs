@@ -1,4 +1,4 @@
-//! The target that survives, where the disks under the nodes' states are full, with rules and accounts, and while it is changed.
+//! Tests of the HA target with full state disks, with access rules and CHAP accounts, and during reconfiguration.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -16,7 +16,7 @@ use super::World;
 use crate::client::Client;
 use crate::daemon::Tmpfs;
 
-/// The initiators 1 and 2 of [`Client::login`] may log in, and 3 may not.
+/// The initiator name prefix. Initiators 1 and 2 of [`Client::login`] may log in, and 3 may not.
 const NAME: &str = "iqn.2026-11.org.plinth.e2e";
 const LUN: u8 = 1;
 const ACCOUNTS: [&str; 4] = [
@@ -47,7 +47,7 @@ fn fill(disk: &Tmpfs) -> Result<()> {
     Ok(())
 }
 
-/// Reservations are made, the owner is fenced and the other node takes over, though no machine has room for a file.
+/// Checks registration, fencing of the owner and failover while no host has free space for a file.
 fn without_room(world: &World, pair: &mut Pair<'_>, disks: &[Tmpfs]) -> Result<()> {
     let owner = pair.well()?;
     for initiator in [1, 2] {
@@ -65,7 +65,7 @@ fn without_room(world: &World, pair: &mut Pair<'_>, disks: &[Tmpfs]) -> Result<(
     disks.iter().try_for_each(|disk| Ok(std::fs::remove_file(disk.at().join("filler"))?))
 }
 
-/// Whether libiscsi gets in as that initiator, with these secrets of the host and of the target.
+/// Whether libiscsi can log in as `initiator` with the given CHAP secrets of the host and the target.
 fn gets_in(world: &World, initiator: u32, [own, theirs]: [&str; 2]) -> Result<bool> {
     let url = format!("iscsi://{}/{IQN}/{LUN}", ADDRESSES[0]);
     let asked = Run::new("ip")
@@ -99,7 +99,7 @@ fn with_accounts(world: &World, pair: &Pair<'_>) -> Result<()> {
     Ok(())
 }
 
-/// What could not start is refused, DRBD's other name of the device is taken, and a disk that grows is no failure.
+/// Checks that a change that cannot start is refused, DRBD's by-res device name is accepted, and a resize is not a failure.
 fn changed(world: &World, pair: &Pair<'_>, disks: &[PathBuf]) -> Result<()> {
     let owner = pair.node(pair.well()?);
     let update =
@@ -125,7 +125,7 @@ fn changed(world: &World, pair: &Pair<'_>, disks: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// The same command brings a new disk in, on which the replica has failed to start.
+/// Repeating the setup command adopts a replacement disk on which the replica has failed to start.
 fn replaced(pair: &Pair<'_>, disks: &[PathBuf], options: &str) -> Result<()> {
     let owner = pair.well()?;
     let (other, disk) = (Host(3 - owner).address().to_string(), &disks[usize::from(2 - owner)]);

@@ -1,4 +1,4 @@
-//! Commands that have a lock of the cluster: how long they keep it, and who ends them.
+//! Tests of commands that hold a cluster lock: how long they keep it, and what terminates them.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ use testkit::wait::until;
 use super::World;
 use super::rig::{Cluster, PATIENCE, Plan};
 
-/// Commands of one node that wait: more than its daemon has connections for.
+/// The number of waiting commands on one node, which exceeds its daemon's connection limit.
 const WAITING: usize = 80;
 
 pub fn all(world: &World) -> Result<()> {
@@ -29,13 +29,13 @@ pub fn all(world: &World) -> Result<()> {
     cut_off(&cluster, &dir)
 }
 
-/// `plinth lock` on a node, with a shell that runs `script`.
+/// Starts `plinth lock` on a node, with a shell that runs `script`.
 fn holder(cluster: &Cluster<'_>, node: u8, name: &str, script: &str, dir: &Path) -> Result<Guard> {
     let run = cluster.member(node).node.plinth(&["lock", name, "--", "sh", "-c", script])?;
     run.background(&dir.join(format!("{name}.log")))
 }
 
-/// A process whose number a script writes into a file.
+/// Waits for a script to write its PID to a file, and returns the PID.
 fn process(file: &PathBuf) -> Result<Pid> {
     until(PATIENCE, &format!("{} has a process", file.display()), || {
         let text = std::fs::read_to_string(file).unwrap_or_default();
@@ -48,7 +48,8 @@ fn runs(pid: Pid) -> bool {
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))
 }
 
-/// Whoever kills `plinth lock` does not free what its command still uses; and however many wait for that, the node is there for others.
+/// Killing `plinth lock` must not release a lock that its command still uses, and many waiters must not make the node
+/// unresponsive.
 fn orphaned(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     let file = dir.join("orphan");
     let mut killed =
@@ -74,7 +75,7 @@ fn orphaned(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Two commands with a lock each want the other's, too: one of them gives way.
+/// Two commands each hold a lock and request the other's. One of them must be chosen as the deadlock victim.
 fn crosswise(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     let plinth = our_binary()?;
     let both = |node: u8, own: &'static str, other: &'static str| {
@@ -91,15 +92,15 @@ fn crosswise(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     }
     codes.sort_unstable();
     ensure!(codes == [Some(0), Some(75)], "one of two gives way: {codes:?}");
-    // It is in no lockspace.
+    // Node 3 has not joined any lockspace.
     let said = cluster.member(3).ok("plinth dlm explain")?;
     let names = ["a deadlock: process", "wants left as EX", "wants right as EX", "gives way"];
     ensure!(names.iter().all(|part| said.contains(part)), "a third node does not name the circle: {said}");
     Ok(())
 }
 
-/// A node leaves in order, and nobody fences it: what had a lock there has ended before others have that. A change of members is nothing to all
-/// others.
+/// A node leaves gracefully and is not fenced. Its lock holders must exit before other nodes get their locks, and holders on
+/// other nodes must be unaffected by the membership change.
 fn left(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     let mut calm = holder(cluster, 1, "calm", "sleep 600", dir)?;
     for name in ["watched", "unwatched"] {
@@ -120,7 +121,7 @@ fn left(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Without quorum a command is ended with all that it has started.
+/// On loss of quorum, a command is terminated together with all its child processes.
 fn cut_off(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     let file = dir.join("child");
     let mut lost =

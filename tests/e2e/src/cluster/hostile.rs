@@ -1,4 +1,4 @@
-//! Somebody in the network who does not have the key: nothing moves, and it costs next to nothing.
+//! Tests of traffic from a host without the cluster key, which must change nothing and use almost no resources.
 
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream, UdpSocket};
@@ -17,21 +17,21 @@ use super::wire::{Forger, Listener, PAYLOAD, PORT, datagram, receiver};
 use crate::daemon::{cpu_ticks, resident_kib};
 use interop::star::{Host, STORAGE, STRANGER};
 
-/// Datagrams of each kind that a node gets.
+/// The number of datagrams of each kind that a node receives.
 const FLOOD: u32 = 5000;
-/// Where a node and a storage server fence and vote.
+/// The port of the fencing and voting service on nodes and storage servers.
 const WITNESS_PORT: u16 = 5406;
-/// What a node may grow by.
+/// The limit on the growth of a node's resident memory.
 const GROWTH_KIB_MAX: u64 = 16 << 10;
-/// A clock tick of /proc.
+/// The clock tick used in /proc.
 const TICK: Duration = Duration::from_millis(10);
 
-/// What must not change for a stranger's sake, and what it costs.
+/// The state that unauthenticated traffic must not change, and the node's resource usage.
 struct State {
     epoch: u64,
     handshakes: f64,
     foreign: f64,
-    /// Datagrams that the node read.
+    /// The number of datagrams that the node has read.
     read: u64,
     cpu_ticks: u64,
     resident_kib: u64,
@@ -50,18 +50,18 @@ fn state(cluster: &Cluster<'_>, member: &Member) -> Result<State> {
     })
 }
 
-/// `Udp: InDatagrams ...`, and below it the numbers.
+/// Parses the line of numbers below the header `Udp: InDatagrams ...`.
 fn datagrams_read(snmp: &str) -> Option<u64> {
     snmp.lines().filter_map(|l| l.strip_prefix("Udp: ")).nth(1)?.split(' ').next()?.parse().ok()
 }
 
-/// Does something hostile that sends `count` datagrams to each node, and demands that no view changed, that nobody was fenced,
-/// and that no node did more than to throw them away.
+/// Runs `act`, which sends datagrams to each node and returns how many. Asserts that no view changed, no node was fenced, and the
+/// nodes only discarded the datagrams.
 fn unmoved(cluster: &Cluster<'_>, what: &str, act: impl FnOnce() -> Result<u32> + Send) -> Result<()> {
     let before = cluster.members.iter().map(|m| state(cluster, m)).collect::<Result<Vec<_>>>()?;
     let since = cluster.mark(what).at;
     let count = cluster.star.inside(STRANGER, act).with_context(|| what.to_owned())?;
-    // Longer than a silent node lives.
+    // Wait longer than it takes to declare a silent node dead.
     std::thread::sleep(cluster.budget()?);
     cluster.settles(&cluster.ids()).with_context(|| what.to_owned())?;
     for (member, before) in cluster.members.iter().zip(before) {
@@ -118,7 +118,7 @@ pub fn strangers(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// In order and backwards, and with a bit turned somewhere.
+/// Replays captured datagrams forwards and backwards, each also with one bit flipped.
 fn replay(heard: &[Vec<u8>], nodes: &[Ipv4Addr]) -> Result<u32> {
     let forger = Forger::open()?;
     let times = FLOOD as usize / heard.len() + 1;
@@ -141,7 +141,7 @@ fn garbage(nodes: &[Ipv4Addr; 3]) -> Result<u32> {
     let mut random = SeededRandom::new(1);
     for n in 0..FLOOD {
         for (i, &to) in nodes.iter().enumerate() {
-            // Nobody's kernel takes what claims to come from itself.
+            // Use another node's address, because a kernel drops packets that claim to come from itself.
             let from = nodes[(i + 1 + n as usize % 2) % nodes.len()];
             let mut garbage = vec![0; usize::try_from(random.below(1400))?];
             random.fill(&mut garbage);
@@ -151,7 +151,7 @@ fn garbage(nodes: &[Ipv4Addr; 3]) -> Result<u32> {
     Ok(FLOOD)
 }
 
-/// Connections that say nonsense, too much, or nothing, to the service of a witness.
+/// Opens connections to a witness service that send garbage, too much data, or nothing.
 fn bother(to: Ipv4Addr) -> Result<()> {
     let mut random = SeededRandom::new(2);
     let mut silent = Vec::new();
@@ -161,20 +161,20 @@ fn bother(to: Ipv4Addr) -> Result<()> {
         let mut garbage = vec![0; usize::try_from(random.below(100_000))?];
         match n % 3 {
             0 => random.fill(&mut garbage),
-            // A length that nobody has room for, and more than any message has.
+            // This encodes a huge length, and is longer than any valid message.
             1 => garbage.fill(0xff),
             _ => {
                 silent.push(connection);
                 continue;
             }
         }
-        // It hangs up as soon as it knows.
+        // Ignore errors, because the server disconnects as soon as it detects the garbage.
         let _ = connection.write_all(&garbage);
     }
     Ok(())
 }
 
-/// What passes while a node leaves and comes back, so that there is a handshake in it.
+/// Captures the traffic while a node leaves and rejoins, so that the capture includes a handshake.
 fn overhear(cluster: &Cluster<'_>) -> Result<Vec<Vec<u8>>> {
     let heard = std::thread::scope(|scope| {
         let listening =
@@ -189,7 +189,7 @@ fn overhear(cluster: &Cluster<'_>) -> Result<Vec<Vec<u8>>> {
     Ok(heard)
 }
 
-/// A node whose key is another one is nobody.
+/// A node with the wrong key must be ignored.
 fn wrong_key(cluster: &Cluster<'_>) -> Result<()> {
     let three = cluster.member(3);
     let key = three.node.root().join("etc/cluster/key");

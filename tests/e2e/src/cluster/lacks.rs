@@ -1,4 +1,4 @@
-//! Nodes whose machine lacks something for a while: room for their state, or the names of the nodes.
+//! Tests of nodes that temporarily cannot store their state or resolve the node names.
 
 use anyhow::{Context, Result, ensure};
 use testkit::wait::until;
@@ -6,7 +6,7 @@ use testkit::wait::until;
 use super::World;
 use super::rig::{Cluster, PATIENCE, Plan};
 
-/// Waits until `plinth status` on a node has that in it.
+/// Waits until the output of `plinth status` on a node contains `what`.
 fn tells(cluster: &Cluster<'_>, id: u8, what: &str) -> Result<()> {
     let member = cluster.member(id);
     let mut last = String::new();

@@ -1,23 +1,23 @@
-//! What a busy machine takes from the nodes. The times that a node promises are those of one that may run when it has to; how
-//! long it stood ready without a processor is counted by the kernel, and added.
+//! Measures the scheduling delay that a busy host imposes on the nodes. A node's timing guarantees assume that it runs when it
+//! needs to, so the run-queue wait time that the kernel counts is added to them.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-/// How long the threads of a process stood ready and did not run, all together.
+/// Returns the total time that the threads of a process have spent runnable but not running.
 pub fn stood(pid: u32) -> Result<Duration> {
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).context("the daemon is gone")?;
     let mut all = Duration::ZERO;
     for task in tasks {
-        // A thread that ended meanwhile takes its time with it.
+        // The time of a thread that has exited meanwhile is not counted.
         let Ok(text) = std::fs::read_to_string(task?.path().join("schedstat")) else { continue };
         all += waited(&text).with_context(|| format!("schedstat of a thread: {text:?}"))?;
     }
     Ok(all)
 }
 
-/// `time on the processor, time ready without one, time slices`, the first two in nanoseconds.
+/// Parses `CPU time, run-queue wait time, time slices`. The first two are in nanoseconds.
 fn waited(schedstat: &str) -> Option<Duration> {
     schedstat.split_whitespace().nth(1)?.parse().ok().map(Duration::from_nanos)
 }

@@ -1,4 +1,4 @@
-//! Locks of the cluster, taken by commands on its nodes.
+//! Tests of cluster locks taken by commands on the nodes.
 
 use std::thread;
 
@@ -10,7 +10,7 @@ use super::fencing::has;
 use super::members::has_lines;
 use super::rig::{Cluster, PATIENCE, Plan};
 
-/// Commands of each node that want the same lock at the same time.
+/// The number of commands per node that compete for the same lock.
 const ROUNDS: u32 = 10;
 
 pub fn taken(world: &World) -> Result<()> {
@@ -27,7 +27,7 @@ pub fn taken(world: &World) -> Result<()> {
     outlived(&mut cluster)
 }
 
-/// All nodes count at once. Without the lock, some would overwrite what others have counted.
+/// All nodes increment a counter concurrently. Without the lock, some increments would be lost.
 fn counted(world: &World, cluster: &Cluster<'_>) -> Result<()> {
     let count = world.scratch.at().join("locks/count");
     std::fs::write(&count, "0")?;
@@ -47,7 +47,7 @@ fn counted(world: &World, cluster: &Cluster<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The node that holds a lock dies: the next one has it once that was fenced, and not before.
+/// The node that holds a lock dies. The lock is granted again only after that node has been fenced.
 fn outlived(cluster: &mut Cluster<'_>) -> Result<()> {
     cluster.answer(false)?;
     let holder = &cluster.member(3).node;

@@ -1,4 +1,4 @@
-//! What nodes wrote into their logs, with times, and which views they had.
+//! Parses the nodes' timestamped logs and the views recorded in them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,18 +6,18 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 pub use interop::log::{Line, now, read};
 
-/// A view that a node had.
+/// A view that a node installed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
-    /// Its epoch, and who proposed it.
+    /// The epoch and the proposing node.
     pub id: (u64, u32),
-    /// Its members.
+    /// The members.
     pub nodes: BTreeSet<u32>,
-    /// Whether it may go on.
+    /// Whether the view has quorum.
     pub quorate: bool,
 }
 
-/// `[TOTEM] view 17.1: nodes 1 2 3, quorate`
+/// Parses a line such as `[TOTEM] view 17.1: nodes 1 2 3, quorate`.
 pub fn view(line: &Line) -> Option<View> {
     let (id, rest) = line.text.strip_prefix("[TOTEM] view ")?.split_once(": nodes ")?;
     let (epoch, proposer) = id.split_once('.')?;
@@ -26,8 +26,7 @@ pub fn view(line: &Line) -> Option<View> {
     Some(View { id: (epoch.parse().ok()?, proposer.parse().ok()?), nodes, quorate: quorate == "quorate" })
 }
 
-/// The longest time between `since` and `until` in which this node could not go on: from when it began to look for another view to
-/// when it had one that is quorate.
+/// Returns the node's longest pause between `since` and `until`: the time from entering GATHER to installing a quorate view.
 pub fn longest_pause(lines: &[Line], since: Duration, until: Duration) -> Duration {
     let (mut longest, mut stopped) = (Duration::ZERO, None);
     for line in lines.iter().filter(|l| l.at >= since && l.at <= until) {
@@ -40,8 +39,8 @@ pub fn longest_pause(lines: &[Line], since: Duration, until: Duration) -> Durati
     longest.max(stopped.map_or(Duration::ZERO, |at| until - at))
 }
 
-/// Demands that there was one side at any time: a view is the same wherever it was, each epoch has one quorate view at most, and
-/// each quorate view has somebody of the one before. Gives the number of quorate views.
+/// Asserts that there was never more than one quorate partition, and returns the number of quorate views. Each view must be
+/// identical on all nodes, each epoch has at most one quorate view, and consecutive quorate views share a member.
 pub fn one_side<'a>(logs: impl IntoIterator<Item = &'a [Line]>) -> Result<usize> {
     let mut all: BTreeMap<(u64, u32), View> = BTreeMap::new();
     for found in logs.into_iter().flatten().filter_map(view) {

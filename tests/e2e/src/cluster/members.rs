@@ -1,4 +1,4 @@
-//! Members that come, leave and die, as operators see it.
+//! Tests of members joining, leaving and dying, as operators see it.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use super::World;
 use super::log::Line;
 use super::rig::{Cluster, Plan};
 
-/// Demands that a text has these lines, blanks at their ends aside.
+/// Asserts that `text` contains these lines, ignoring trailing whitespace.
 pub fn has_lines(text: &str, lines: &[&str]) -> Result<()> {
     for wanted in lines {
         ensure!(text.lines().any(|l| l.trim_end() == *wanted), "no line {wanted:?} in:\n{text}");
@@ -16,7 +16,7 @@ pub fn has_lines(text: &str, lines: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// The letters that `cman_tool nodes` has for all nodes, as one node sees them.
+/// Returns the status letters of all nodes in the output of `cman_tool nodes` on node `at`.
 fn letters(cluster: &Cluster<'_>, at: u8) -> Result<String> {
     let text = cluster.member(at).ok("cman_tool nodes")?;
     let letter = |l: &str| l.split_whitespace().nth(1).map(str::to_owned);
@@ -48,7 +48,7 @@ pub fn together(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// The outputs of the tools, as cman's users know them.
+/// Checks that the tools' output has the format that cman users know.
 fn shown(cluster: &Cluster<'_>) -> Result<()> {
     let one = cluster.member(1);
     let status = cluster.show(1, "cman_tool status")?;
@@ -86,7 +86,7 @@ fn shown(cluster: &Cluster<'_>) -> Result<()> {
     one.ok("clustat -Q").map(drop)
 }
 
-/// What the lowest survivor logs, in this order, when web5 dies.
+/// The lines that the lowest-numbered survivor logs, in order, when web5 dies.
 const STEPS: [&str; 10] = [
     "[TOTEM] entering GATHER state",
     "[TOTEM] entering COMMIT state",
@@ -131,7 +131,7 @@ pub fn killed(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// The first lines after `since` that begin with these words, one after the other. Waits for nothing.
+/// Returns the first lines after `since` that start with `words`, in that order. Does not wait.
 pub fn steps(lines: &[Line], since: Duration, words: &[&str]) -> Result<Vec<Line>> {
     let mut rest = lines.iter().filter(|l| l.at >= since);
     let step = |word: &&str| {

@@ -1,4 +1,4 @@
-//! Clusters of real nodes, killed, paused and cut off from each other.
+//! Tests of clusters of real nodes that are killed, paused and partitioned.
 
 mod agents;
 mod dual;
@@ -73,39 +73,39 @@ pub struct ClusterOptions {
     pub release: Option<String>,
 }
 
-/// Nodes of the largest cluster.
+/// The number of nodes in the largest cluster.
 const NODES_MAX: u8 = 5;
-/// What all files of a case may take.
+/// The space available for all files of a case.
 const SCRATCH_MIB: u32 = 512;
 
 /// The hosts and files of one case.
 pub struct World {
     star: Star,
     programs: Programs,
-    /// In memory: a node that waits a second for a busy disk is lost to the others, rightly.
+    /// In memory, because a node that waits a second for a busy disk is rightly declared dead.
     scratch: Tmpfs,
     options: ClusterOptions,
     story: Story,
 }
 
 impl World {
-    /// A storage server with its files in `name`.
+    /// Starts a storage server with its files in the directory `name`.
     fn storage(&self, name: &str) -> Result<Storage> {
         self.storage_of(name, storage::DATA_BYTES)
     }
 
-    /// The same with so many bytes for data.
+    /// Like `storage`, with a data disk of `bytes` bytes.
     fn storage_of(&self, name: &str, bytes: u64) -> Result<Storage> {
         Storage::start(&self.star, &self.programs, &self.scratch.at().join(name), bytes)
     }
 
-    /// A cluster with its files in `name`.
+    /// Starts a cluster with its files in the directory `name`.
     fn cluster(&self, name: &str, plan: &Plan) -> Result<Cluster<'_>> {
         Cluster::start((&self.star, &self.story), &self.programs, &self.scratch.at().join(name), plan)
     }
 }
 
-/// A case: its name, the number of hosts that it needs besides the storage server and the stranger, and its body.
+/// A case: its name, the number of hosts it needs besides the storage server and the non-member host, and its body.
 type Case = (&'static str, u8, fn(&World) -> Result<()>);
 
 const CASES: &[Case] = &[
@@ -192,7 +192,7 @@ fn run(scratch: &Path, options: &ClusterOptions, hosts: u8, body: fn(&World) -> 
     result.and(saved)
 }
 
-/// A daemon's log: who wrote it, the name of its cluster, and where it is.
+/// A daemon's log: the host that wrote it, the cluster name and the path.
 struct Log {
     by: String,
     cluster: String,
@@ -214,7 +214,7 @@ fn logs(world: &World) -> Result<Vec<Log>> {
     Ok(all)
 }
 
-/// Keeps them as `CLUSTER-NODE.log` in the folder `to`.
+/// Saves the logs as `CLUSTER-NODE.log` in the directory `to`.
 fn keep(logs: &[Log], to: &Path) -> Result<()> {
     for log in logs {
         std::fs::copy(&log.path, to.join(format!("{}-{}.log", log.cluster, log.by)))?;

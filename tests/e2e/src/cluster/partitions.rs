@@ -1,4 +1,4 @@
-//! Networks that lose something: whatever it is, one side at most goes on.
+//! Tests of network failures: whichever links fail, at most one partition continues.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,7 +34,7 @@ pub fn all(world: &World) -> Result<()> {
     cluster.one_side(watch)
 }
 
-/// Ends all cuts; everybody comes back. Only `lost` may have been fenced, `since` so many questions to the device.
+/// Heals the network and waits for all nodes. Only nodes in `lost` may appear in the fence requests after the first `since`.
 fn heal(cluster: &Cluster<'_>, lost: &[u8], since: usize) -> Result<()> {
     cluster.heal()?;
     cluster.settles(&cluster.ids()).context("after it was healed")?;
@@ -47,7 +47,7 @@ fn heal(cluster: &Cluster<'_>, lost: &[u8], since: usize) -> Result<()> {
     Ok(())
 }
 
-/// Waits until these nodes know that they may not go on.
+/// Waits until the nodes report that they have no quorum.
 fn blocked(cluster: &Cluster<'_>, ids: &[u8]) -> Result<()> {
     for member in ids.iter().map(|&id| cluster.member(id)) {
         let what = format!("{} is not quorate", member.name());
@@ -59,7 +59,7 @@ fn blocked(cluster: &Cluster<'_>, ids: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// These nodes are lost, and the others go on.
+/// Cuts the links in `pairs`, and asserts that the nodes in `lost` are excluded while the others continue.
 fn without(cluster: &Cluster<'_>, what: &str, lost: &[u8], pairs: &[(Host, Host)]) -> Result<()> {
     let others: Vec<u8> = cluster.ids().into_iter().filter(|id| !lost.contains(id)).collect();
     let asked = cluster.asked()?.len();
@@ -72,7 +72,7 @@ fn without(cluster: &Cluster<'_>, what: &str, lost: &[u8], pairs: &[(Host, Host)
     gone.with_context(|| what.to_owned())
 }
 
-/// Nobody is a majority.
+/// No partition has a majority.
 fn two_and_two_and_one(cluster: &Cluster<'_>) -> Result<()> {
     let asked = cluster.asked()?.len();
     let (some, others, last) = ([1, 2].map(Host), [3, 4].map(Host), [Host(5)]);
@@ -82,7 +82,7 @@ fn two_and_two_and_one(cluster: &Cluster<'_>) -> Result<()> {
     heal(cluster, &[], asked)
 }
 
-/// Either web2 or web5 has to go, and nobody else.
+/// Exactly one of web2 and web5 must be excluded, and no other node.
 fn one_of_two(cluster: &Cluster<'_>, what: &str, lost: &[(Host, Host)]) -> Result<()> {
     let asked = cluster.asked()?.len();
     let since = cluster.lose(what, lost)?;
@@ -101,7 +101,7 @@ fn one_of_two(cluster: &Cluster<'_>, what: &str, lost: &[(Host, Host)]) -> Resul
 fn flapping(cluster: &Cluster<'_>) -> Result<()> {
     let (host, others, asked) = (Host(5), [1, 2, 3, 4], cluster.asked()?.len());
     let since = cluster.mark("web5's cable comes and goes");
-    // Shorter than anybody notices, about as long, and longer.
+    // Outages shorter than, close to and longer than the failure detection time.
     for ms in [300, 900, 1100, 1500, 2500] {
         cluster.story.mark(format!("it is out for {ms} ms"));
         cluster.star.cable(host, false)?;

@@ -1,4 +1,4 @@
-//! A node that stands still for longer than it takes to be given up, with writes on their way.
+//! Tests of a node that is paused, with writes in flight, for long enough to be declared dead.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use super::rig::{Cluster, Member, PATIENCE, Plan};
 use super::storage::{DATA, Storage};
 use crate::daemon::Stopped;
 
-/// Writes to a device, past the page cache, until that fails.
+/// Starts writing to a device with direct I/O until a write fails.
 fn writer(device: &Path, log: &Path) -> Result<Guard> {
     Run::new("fio")
         .arg(format!("--filename={}", device.display()))
@@ -41,8 +41,8 @@ pub fn stopped(world: &World) -> Result<()> {
     stands_still(&cluster, &storage, true).context("only the storage can tell it")
 }
 
-/// web3 stands still for twice the time that it takes to notice that, while a program on it writes. When it goes on, it reaches
-/// the storage, and the other nodes unless `alone`.
+/// Pauses web3 for twice the detection time while a program on it writes. After resuming, web3 can reach the storage, and also
+/// the other nodes unless `alone` is set.
 fn stands_still(cluster: &Cluster<'_>, storage: &Storage, alone: bool) -> Result<()> {
     let three = cluster.member(3);
     let log = three.node.log().with_file_name("writer.log");
@@ -56,7 +56,7 @@ fn stands_still(cluster: &Cluster<'_>, storage: &Storage, alone: bool) -> Result
     cluster.go_on(&[1, 2], &since)?;
     cluster.settles(&[1, 2])?;
     cluster.member(1).says(since.at, &["fence \"web3\" success"])?;
-    // From here on others may use what it wrote to.
+    // From here on, other nodes may use the blocks that web3 was writing.
     let fenced = content()?;
     std::thread::sleep((since.at + cluster.detection()? * 2).saturating_sub(now()));
     ensure!(writer.runs(), "the writer ended while its node stood still:\n{}", tail(&log, 20));
@@ -83,13 +83,13 @@ fn stands_still(cluster: &Cluster<'_>, storage: &Storage, alone: bool) -> Result
     let evicted = &shown["evicted"];
     ensure!(evicted["back"] == true, "plinth status does not tell that it was evicted: {evicted}");
     cluster.story.mark(format!("plinth status --json on web3: \"evicted\": {evicted}"));
-    // In its new life it may use the disk.
+    // The node's new incarnation may use the disk.
     let again = attached(three)?.device;
     ensure!(interop::node::readable(&again, PATIENCE)?, "{} cannot be read", again.display());
     Ok(())
 }
 
-/// The disk, once it is attached.
+/// Waits until the data disk is attached, and returns it.
 pub fn attached(member: &Member) -> Result<Attached> {
     until(PATIENCE, "the disk is attached", || {
         Ok(member.node.attached()?.into_iter().find(|d| d.iqn == DATA && d.state == "running"))

@@ -1,4 +1,4 @@
-//! What a quorum disk is for: the last of four nodes goes on. The disk is a LUN of our own target.
+//! Tests of the quorum disk, which lets the last of four nodes continue. The disk is a LUN of a Plinth target.
 
 use std::time::Duration;
 
@@ -24,13 +24,13 @@ fn shows(cluster: &Cluster<'_>, id: u8, lines: &[&str]) -> Result<()> {
     shown.with_context(|| last)
 }
 
-/// Who dies, one after the other.
+/// The nodes to kill, in order.
 pub const THREE: [u8; 3] = [1, 4, 3];
 
 const WHOLE: [&str; 5] =
     ["Expected votes: 6", "Quorum device votes: 2", "Total votes: 6", "Quorum: 4", "Cluster Id: 56756"];
 
-/// Four nodes, each with the disk in use.
+/// Starts four nodes that all use the quorum disk.
 fn with_disk<'a>(world: &'a World, name: &str) -> Result<(Storage, Cluster<'a>)> {
     let storage = world.storage(&format!("san-{name}"))?;
     let more = format!("<quorumd interval=\"1\" tko=\"3\" votes=\"2\" label=\"{LABEL}\"/>");
@@ -47,13 +47,13 @@ fn with_disk<'a>(world: &'a World, name: &str) -> Result<(Storage, Cluster<'a>)>
     Ok((storage, cluster))
 }
 
-/// Two and two: the disk decides, for those who reach it.
+/// In a two-two split, the quorum disk breaks the tie in favor of a partition that can reach it.
 pub fn halves(world: &World) -> Result<()> {
     let (_storage, cluster) = with_disk(world, "halves")?;
     let watch = cluster.watch();
     let (low, high) = ([1, 2], [3, 4]);
     let cut = between(&low.map(Host), &high.map(Host));
-    // The master is among the first two. The second time these do not reach the disk either.
+    // The master is web1 or web2. In the second scenario, these two also lose access to the disk.
     let no_disk = [&cut[..], &between(&low.map(Host), &[STORAGE])].concat();
     for (what, lost, winners, losers) in [
         ("the network falls into halves", cut, low, high),
@@ -98,7 +98,7 @@ pub fn three_die(world: &World, victims: [u8; 3]) -> Result<()> {
     cluster.one_side(watch)
 }
 
-/// A clean leave and a return: nobody is fenced.
+/// A node leaves gracefully and rejoins without any fencing.
 fn comes_and_goes(cluster: &Cluster<'_>, id: u8) -> Result<()> {
     let since = cluster.mark(format!("web{id} leaves")).at;
     cluster.show(id, "cman_tool leave")?;
@@ -114,7 +114,7 @@ fn comes_and_goes(cluster: &Cluster<'_>, id: u8) -> Result<()> {
     Ok(())
 }
 
-/// Demands that the steps of a fencing are in the log of the lowest survivor, in order, and tells when they were.
+/// Asserts that the lowest-numbered survivor logged the fencing steps in order, and records their times.
 fn fenced(cluster: &Cluster<'_>, survivors: &[u8], victim: u8, since: Duration) -> Result<()> {
     let (one, name) = (cluster.member(survivors[0]), cluster.member(victim).name());
     let (last, fencing) =

@@ -1,7 +1,6 @@
-//! A cluster of real nodes: each a `plinthd` with a root, an address and a log of its own.
+//! A cluster of real nodes, each a `plinthd` with its own root directory, address and log.
 //!
-//! The daemons see an `/etc/hosts` with the names of the nodes, and a folder of fence agents that are small programs of the
-//! test: mounts that only they have.
+//! Private mounts give the daemons an `/etc/hosts` with the node names, and a directory of fence agents that the test provides.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -25,13 +24,13 @@ use super::log::{self, Line};
 use super::story::Story;
 use super::watch::Watch;
 
-/// How long anything may take that has to happen. Nothing is measured by it.
+/// The timeout for anything that must eventually happen. It is not a performance limit.
 pub const PATIENCE: Duration = Duration::from_secs(60);
-/// A silent node is dead after this time, milliseconds: more than the usual 500, since tests run on busy machines.
+/// The token timeout in milliseconds. It is above the usual 500 because tests run on busy hosts.
 const TOKEN_MS: u64 = 1000;
 
-/// A device that writes down what it is asked, and answers with the exit code that a file says. Where it has power over the
-/// nodes, it ends the daemon of the one that is to be off: by its number, if that still is this daemon.
+/// A fence agent that records its requests and exits with the code stored in a file. If power control is enabled, `off` kills the
+/// victim's daemon by PID, provided that the PID still belongs to that daemon.
 const SWITCH: &str = r#"#!/bin/sh
 words=$(tr '\n' ' ')
 echo "$words" >> "$0.asked"
@@ -43,37 +42,37 @@ if [ -f "$0.power" ] && [ "${words#*action=off}" != "$words" ]; then
 fi
 exit "$(cat "$0.code")"
 "#;
-/// Its name.
+/// The name of the fence agent.
 const AGENT: &str = "fence_switch";
 
-/// Becomes the daemon with mounts of its own, and with metrics: its arguments are the folder with `hosts` and `agents`, and the
-/// command line. Its copies of what the nodes have mounted would keep these file systems open.
+/// A wrapper that execs the daemon with private mounts and metrics enabled. Its arguments are the directory with `hosts` and
+/// `agents`, and the command line. It first unmounts its copies of the nodes' mounts, which would keep those file systems open.
 const AROUND: &str = "for home in \"$0\"/[1-9]; do umount -cil \"$home/mnt\" 2>/dev/null; done; \
                       mount --bind \"$0/hosts\" /etc/hosts && mount --bind \"$0/agents\" /usr/local/sbin && \
                       exec \"$@\" --metrics 127.0.0.1:9260";
 
-/// How a cluster is made.
+/// The parameters of a test cluster.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// How many nodes there are.
+    /// The number of nodes.
     pub nodes: u8,
-    /// What fences them: attributes of a fence device.
+    /// The attributes of the fence device.
     pub device: String,
-    /// More elements of cluster.conf.
+    /// Additional elements of cluster.conf.
     pub more: String,
-    /// Seconds that nodes have to come at the start until they are fenced.
+    /// The seconds that nodes have to join at startup before they are fenced.
     pub join: u32,
-    /// Milliseconds after which a silent node is dead.
+    /// The token timeout in milliseconds.
     pub dead_ms: u64,
 }
 
 impl Plan {
-    /// Nodes that the test's own device fences.
+    /// A plan for `nodes` nodes that use the test's fence agent.
     pub fn nodes(nodes: u8) -> Self {
         Self { nodes, device: format!("agent=\"{AGENT}\""), more: String::new(), join: 20, dead_ms: TOKEN_MS }
     }
 
-    /// Its first cluster.conf.
+    /// Returns the initial cluster.conf.
     pub fn configuration(&self) -> String {
         let mut nodes = String::new();
         for id in 1..=self.nodes {
@@ -100,28 +99,28 @@ fn name(id: u8) -> String {
 
 /// A node of the cluster.
 pub struct Member {
-    /// Its id, which is its number in the star, too.
+    /// The node ID, which is also the host's number in the star network.
     pub id: u8,
-    /// Its daemon.
+    /// The node's daemon.
     pub node: Node,
 }
 
-/// `plinth cluster status --json`
+/// The output of `plinth cluster status --json`.
 #[derive(Debug, Deserialize)]
 pub struct Status {
-    /// The cluster.
+    /// The membership and quorum state.
     pub cluster: Shown,
-    /// Whom it fences.
+    /// The fencing state.
     pub fencing: FenceDomain,
 }
 
 impl Member {
-    /// Its name.
+    /// Returns the node's name.
     pub fn name(&self) -> String {
         name(self.id)
     }
 
-    /// A command on this node, whatever it says.
+    /// Runs a command on this node, and returns its output whatever the exit code.
     pub fn run(&self, command: &str) -> Result<Output> {
         let mut words = command.split(' ');
         let program = words.next().unwrap_or_default();
@@ -133,7 +132,7 @@ impl Member {
         Ok(output)
     }
 
-    /// A command on this node, which has to succeed; what it prints.
+    /// Runs a command that must succeed on this node, and returns its stdout.
     pub fn ok(&self, command: &str) -> Result<String> {
         let output = self.run(command)?;
         ensure!(
@@ -147,7 +146,7 @@ impl Member {
         Ok(output.stdout)
     }
 
-    /// The state of the cluster as this node sees it; none while it is in no cluster.
+    /// Returns the cluster state as this node sees it, or `None` if the node is not in a cluster.
     pub fn status(&self) -> Result<Option<Status>> {
         let output = self.run("plinth cluster status --json")?;
         match output.code {
@@ -157,7 +156,7 @@ impl Member {
         }
     }
 
-    /// What its daemon serves to Prometheus.
+    /// Fetches the daemon's Prometheus metrics.
     pub fn metrics(&self, star: &Star) -> Result<String> {
         star.inside(Host(self.id), || {
             let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, 9260))?;
@@ -169,7 +168,7 @@ impl Member {
         })
     }
 
-    /// A metric without labels, `handshakes_total` for instance.
+    /// Returns the value of a metric without labels, such as `handshakes_total`.
     pub fn metric(&self, star: &Star, name: &str) -> Result<f64> {
         let text = self.metrics(star)?;
         let value =
@@ -177,12 +176,12 @@ impl Member {
         text.lines().find_map(value).with_context(|| format!("no metric {name} of {}:\n{text}", self.name()))
     }
 
-    /// Its log.
+    /// Reads the daemon's log.
     pub fn log(&self) -> Result<Vec<Line>> {
         log::read(self.node.log())
     }
 
-    /// The first line after `since` that has all of `words` in it, as soon as there is one.
+    /// Waits for the first log line after `since` that contains all of `words`.
     pub fn says(&self, since: Duration, words: &[&str]) -> Result<Line> {
         let what = format!("{} logs {words:?}", self.name());
         let found = until(PATIENCE, &what, || {
@@ -192,7 +191,7 @@ impl Member {
         found.with_context(|| format!("its log:\n{}", tail(self.node.log(), 40)))
     }
 
-    /// When it had a quorate view of exactly these nodes, after `since` or still then; waits for it.
+    /// Waits for a quorate view of exactly `nodes` that was current at `since` or later, and returns when it was installed.
     pub fn went_on(&self, since: Duration, nodes: &BTreeSet<u32>) -> Result<Duration> {
         let what = format!("{} has a quorate view of {nodes:?}", self.name());
         let found = until(PATIENCE, &what, || {
@@ -205,25 +204,25 @@ impl Member {
     }
 }
 
-/// A moment from which time is counted.
+/// A point in time from which durations are measured.
 pub struct Since {
-    /// When, as lines of logs have it.
+    /// The time, on the clock of the log timestamps.
     pub at: Duration,
 }
 
-/// The cluster. Dropped, its nodes are killed.
+/// A test cluster. Dropping it kills its nodes.
 pub struct Cluster<'a> {
-    /// Their network.
+    /// The nodes' network.
     pub star: &'a Star,
-    /// What happened to it.
+    /// The timeline of the test.
     pub story: &'a Story,
-    /// The nodes by id, from 1.
+    /// The nodes in order of ID, starting at 1.
     pub members: Vec<Member>,
     dir: PathBuf,
 }
 
 impl<'a> Cluster<'a> {
-    /// Starts all nodes at once. `dir` is theirs; what is in `dir/N/root` already is left there.
+    /// Starts all nodes concurrently, with their files in `dir`. Existing files in `dir/N/root` are preserved.
     pub fn start(
         (star, story): (&'a Star, &'a Story),
         programs: &Programs,
@@ -248,7 +247,7 @@ impl<'a> Cluster<'a> {
             std::fs::write(etc.join("cluster/nodename"), name(id))?;
             let initiator = format!("InitiatorName=iqn.2026-11.org.plinth.e2e:{}\n", name(id));
             std::fs::write(etc.join("iscsi/initiatorname.iscsi"), initiator)?;
-            // Handlers of drbd.conf are run by the daemon, for the machine that it is.
+            // The daemon runs the drbd.conf handlers, which need to know their host name.
             let machine = format!("__DRBD_NODE__={}", name(id));
             let around = ["env", &machine, "unshare", "--mount", "sh", "-c", AROUND].map(str::to_owned);
             let folder = dir.to_str().context("the folder's name must be UTF-8")?.to_owned();
@@ -261,34 +260,34 @@ impl<'a> Cluster<'a> {
         let members = std::thread::scope(|scope| {
             let threads: Vec<_> = (1..=plan.nodes).map(|id| scope.spawn(move || start(id))).collect();
             let all = threads.into_iter().map(|t| t.join().map_err(|_| anyhow!("a thread panicked"))?);
-            // All of them end before an error is told.
+            // Join all threads before reporting an error.
             all.collect::<Vec<Result<Member>>>()
         });
         cluster.members = members.into_iter().collect::<Result<_>>()?;
         Ok(cluster)
     }
 
-    /// From now on the machines know the addresses of these nodes alone.
+    /// Rewrites /etc/hosts so that only the names of these nodes resolve.
     pub fn know(&self, ids: &[u8]) -> Result<()> {
         self.story.mark(format!("/etc/hosts has the nodes {ids:?}"));
         write_hosts(&self.dir, ids)
     }
 
-    /// Whether the fence device does what it is asked from now on.
+    /// Sets whether the fence device succeeds from now on.
     pub fn answer(&self, works: bool) -> Result<()> {
-        // In one step: an agent may be reading it.
+        // Replace the file atomically, because an agent may be reading it.
         let (new, code) = (self.dir.join("code.new"), self.dir.join("agents").join(format!("{AGENT}.code")));
         std::fs::write(&new, if works { "0" } else { "1" })?;
         Ok(std::fs::rename(new, code)?)
     }
 
-    /// From now on the fence device ends the daemons of nodes that it turns off.
+    /// Makes the fence device kill the daemons of the nodes that it turns off.
     pub fn power(&self) -> Result<()> {
         let at = self.dir.to_str().context("the folder's name must be UTF-8")?;
         Ok(std::fs::write(self.dir.join("agents").join(format!("{AGENT}.power")), at)?)
     }
 
-    /// What the fence device was asked to do, `off web3` for instance, in order.
+    /// Returns the requests that the fence device has received, such as `off web3`, in order.
     pub fn asked(&self) -> Result<Vec<String>> {
         let path = self.dir.join("agents").join(format!("{AGENT}.asked"));
         let text = match std::fs::read_to_string(path) {
@@ -302,22 +301,22 @@ impl<'a> Cluster<'a> {
         Ok(text.lines().map(|l| format!("{} {}", value(l, "action"), value(l, "nodename"))).collect())
     }
 
-    /// The node of that id.
+    /// Returns the node with ID `id`.
     pub fn member(&self, id: u8) -> &Member {
         &self.members[usize::from(id) - 1]
     }
 
-    /// The node of that id.
+    /// Returns the node with ID `id`, mutably.
     pub fn member_mut(&mut self, id: u8) -> &mut Member {
         &mut self.members[usize::from(id) - 1]
     }
 
-    /// Everybody's id.
+    /// Returns the IDs of all nodes.
     pub fn ids(&self) -> Vec<u8> {
         self.members.iter().map(|m| m.id).collect()
     }
 
-    /// Waits until `ids` are in one quorate view, without others, all of them in use, and nobody is to be fenced.
+    /// Waits until exactly `ids` form a quorate view, all of them are usable, and no fencing is pending.
     pub fn settles(&self, ids: &[u8]) -> Result<()> {
         let wanted: BTreeSet<u32> = ids.iter().map(|&id| id.into()).collect();
         for &id in ids {
@@ -334,12 +333,12 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Begins to ask all nodes whether they are quorate.
+    /// Starts polling all nodes for their quorum state.
     pub fn watch(&self) -> Watch {
         Watch::begin(self.members.iter().map(|m| (m.id.into(), Root::new(m.node.root()))))
     }
 
-    /// Ends a watch; demands that there never were two sides, by the nodes' words and by their logs.
+    /// Stops a watch, and asserts from the nodes' replies and logs that there were never two quorate partitions.
     pub fn one_side(&self, watch: Watch) -> Result<()> {
         let words = watch.judge(self.budget()?)?;
         ensure!(words > 0, "no node answered");
@@ -349,12 +348,12 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// The test does this now; time is counted from here.
+    /// Records an action of the test in the timeline, and returns its time.
     pub fn mark(&self, what: impl Into<String>) -> Since {
         Since { at: self.story.mark(what) }
     }
 
-    /// kill -9 of a node.
+    /// Kills a node's daemon with SIGKILL.
     pub fn kill(&mut self, id: u8) -> Result<Since> {
         let since = self.mark(format!("kill -9 of {}", name(id)));
         self.member_mut(id).node.kill()?;
@@ -367,19 +366,19 @@ impl<'a> Cluster<'a> {
         self.member_mut(id).node.launch()
     }
 
-    /// From now on exactly this is lost in the network.
+    /// Makes the network drop the traffic of exactly these host pairs.
     pub fn lose(&self, what: &str, pairs: &[(Host, Host)]) -> Result<Since> {
         let since = self.mark(what);
         self.star.lose(pairs)?;
         Ok(since)
     }
 
-    /// The network works again.
+    /// Restores all network links.
     pub fn heal(&self) -> Result<()> {
         self.lose("the network is healed", &[]).map(drop)
     }
 
-    /// A command on a node, which has to succeed, with what it prints in the story.
+    /// Runs a command that must succeed on a node, and records its output in the timeline.
     pub fn show(&self, id: u8, command: &str) -> Result<String> {
         let began = log::now();
         let text = self.member(id).ok(command)?;
@@ -388,7 +387,7 @@ impl<'a> Cluster<'a> {
         Ok(text)
     }
 
-    /// What the daemon prints of its budget: the time until it notices that a node is dead, and until there is a view without it.
+    /// Parses the daemon's logged failover budget: the time to detect a dead node, and the time to install a view without it.
     fn promises(&self) -> Result<(Duration, Duration)> {
         let line = self.member(1).says(Duration::ZERO, &["failover budget: "])?.text;
         let number = |text: &str| Some(Duration::from_millis(text.split(' ').next()?.parse().ok()?));
@@ -399,12 +398,12 @@ impl<'a> Cluster<'a> {
         read().with_context(|| format!("no numbers in {line:?}"))
     }
 
-    /// The time until a silent node is noticed at the latest, as the daemon prints it.
+    /// Returns the maximum time to detect a silent node, as logged by the daemon.
     pub fn detection(&self) -> Result<Duration> {
         Ok(self.promises()?.0)
     }
 
-    /// The time until there is a view without a dead node, as the daemon prints it.
+    /// Returns the time to install a view without a dead node, as logged by the daemon.
     pub fn budget(&self) -> Result<Duration> {
         Ok(self.promises()?.1)
     }
@@ -422,8 +421,8 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Waits until `ids` have a quorate view without the other nodes, and returns how long that took. The simulator checks the
-    /// failover budget, because real time depends on the machine's load.
+    /// Waits until `ids` have a quorate view without the other nodes, and returns how long that took. Only the simulator checks
+    /// the failover budget, because real time depends on the host's load.
     pub fn go_on(&self, ids: &[u8], since: &Since) -> Result<Duration> {
         let wanted = ids.iter().map(|&id| id.into()).collect();
         let mut longest = Duration::ZERO;
@@ -435,7 +434,7 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// In place: it is mounted where the daemons look.
+/// Rewrites the file in place, because it is bind-mounted over the daemons' /etc/hosts.
 fn write_hosts(dir: &Path, ids: &[u8]) -> Result<()> {
     let hosts: String = ids.iter().map(|&id| format!("{} {}\n", Host(id).address(), name(id))).collect();
     Ok(std::fs::write(dir.join("hosts"), format!("127.0.0.1 localhost\n{hosts}"))?)
@@ -452,7 +451,7 @@ fn is_settled(status: &Status, wanted: &BTreeSet<u32>) -> bool {
 
 impl Drop for Cluster<'_> {
     fn drop(&mut self) {
-        // At once, so that no survivor does anything about the others; each node then takes away what it left.
+        // Kill all nodes first, so that no survivor reacts to the others' deaths. Each node then cleans up its leftovers.
         for member in &mut self.members {
             if member.node.runs()
                 && let Err(error) = member.node.kill()

@@ -13,27 +13,27 @@ use super::rig::{KEY, Member};
 
 /// The target with the quorum disk.
 pub const QUORUM: &str = "iqn.2026-11.org.plinth.e2e:quorum";
-/// The target with a disk for data.
+/// The target with the data disk.
 pub const DATA: &str = "iqn.2026-11.org.plinth.e2e:data";
 /// The quorum disk's label.
 pub const LABEL: &str = "mycluster";
 const QUORUM_BYTES: u64 = 1 << 20;
-/// The usual size of the disk for data.
+/// The default size of the data disk.
 pub const DATA_BYTES: u64 = 32 << 20;
-/// A lost target is noticed within seconds.
+/// NOP-Out settings that detect an unreachable target within seconds.
 const PINGS: [(&str, &str); 2] =
     [("node.conn[0].timeo.noop_out_interval", "1"), ("node.conn[0].timeo.noop_out_timeout", "2")];
 
-/// See the module.
+/// A storage server that exports a quorum disk and a data disk.
 pub struct Storage {
-    /// Its daemon.
+    /// The server's daemon.
     pub node: Node,
-    /// The file behind the disk for data.
+    /// The backing file of the data disk.
     pub data: PathBuf,
 }
 
 impl Storage {
-    /// Starts it, with files in `dir`.
+    /// Starts the server, with its files in `dir`.
     pub fn start(star: &Star, programs: &Programs, dir: &Path, data_bytes: u64) -> Result<Self> {
         let etc = dir.join("root/etc");
         let keys = etc.join("cluster/keys");
@@ -54,12 +54,12 @@ impl Storage {
         Ok(Self { node, data })
     }
 
-    /// How nodes name it in a fence device.
+    /// Returns the attributes of a fence device that uses this server.
     pub fn fences() -> String {
         format!("agent=\"fence_plinth\" ipaddr=\"{}\"", STORAGE.address())
     }
 
-    /// `member` imports the disk of a target, now and at each start. Gives it as a block device, where it is attached.
+    /// Makes `member` import a target's disk, now and at every start. Returns the block device if the disk is attached.
     pub fn import(member: &Member, iqn: &str, attach: bool) -> Result<Option<Attached>> {
         let portal = format!("{}:3260", STORAGE.address());
         let attach = if attach { "Yes" } else { "No" };

@@ -1,7 +1,8 @@
-//! What the POSIX suite does, in the words of [`super::calls`]: a paragraph is a script with a folder of its own, a line is a step.
+//! The scripts of the POSIX suite, in the language of [`super::calls`]: each paragraph is a script with its own directory, and
+//! each line is a step.
 //!
-//! A script with `KIND` is run for each kind of file. `LONGEST` is a name of 255 bytes. `@a` is user 1001 and in group 2000,
-//! `@b` is 1002, `@c` is 1003 and in the group of `@a`.
+//! A script that contains `KIND` runs once for each file type. `LONGEST` is a name of 255 bytes. `@a` is user 1001 and a member
+//! of group 2000, `@b` is user 1002, and `@c` is user 1003 and a member of the group of `@a`.
 
 const KINDS: [&str; 7] = ["file", "dir", "symlink", "fifo", "socket", "block", "char"];
 

@@ -1,4 +1,4 @@
-//! System calls that have no safe form.
+//! System calls that have no safe wrapper.
 #![allow(unsafe_code)]
 
 use std::ffi::CString;
@@ -24,39 +24,40 @@ fn text(path: &Path) -> io::Result<CString> {
     Ok(CString::new(path.as_os_str().as_bytes())?)
 }
 
-/// The calling thread gets a working directory and a umask of its own.
+/// Gives the calling thread its own working directory and umask.
 pub fn own_folder() -> io::Result<()> {
-    // SAFETY: descriptors stay shared.
+    // SAFETY: the file descriptor table stays shared.
     checked(unsafe { libc::unshare(libc::CLONE_FS) }).map(drop)
 }
 
-/// What the calling thread and its children mount from now on is seen by nobody else, and ends with them.
+/// Moves the calling thread into a private mount namespace. Mounts made by it and its children are hidden from others and end
+/// with them.
 pub fn own_mounts() -> io::Result<()> {
-    // SAFETY: descriptors stay shared.
+    // SAFETY: the file descriptor table stays shared.
     checked(unsafe { libc::unshare(libc::CLONE_FS | libc::CLONE_NEWNS) })?;
-    // SAFETY: a change of propagation reads the target alone.
+    // SAFETY: a propagation change reads only the target path.
     checked(unsafe { libc::mount(null(), c"/".as_ptr(), null(), libc::MS_REC | libc::MS_PRIVATE, null()) })
         .map(drop)
 }
 
-/// Takes a mount away, and ends all that waits for it.
+/// Force-detaches a mount and aborts all calls that wait on it.
 pub fn tear_off(at: &Path) -> io::Result<()> {
     let at = text(at)?;
-    // SAFETY: the text outlives the call.
+    // SAFETY: the C string outlives the call.
     checked(unsafe { libc::umount2(at.as_ptr(), libc::MNT_FORCE | libc::MNT_DETACH) }).map(drop)
 }
 
-/// truncate(2), which opens nothing.
+/// Calls truncate(2), which does not open the file.
 pub fn truncate(path: &Path, size: i64) -> io::Result<()> {
     let path = text(path)?;
-    // SAFETY: the text outlives the call.
+    // SAFETY: the C string outlives the call.
     checked(unsafe { libc::truncate(path.as_ptr(), size) }).map(drop)
 }
 
-/// A lock of fcntl(2): its kind, its first byte and its length.
+/// An fcntl(2) lock: type, start offset and length.
 pub type Lock = (i32, i64, i64);
 
-/// One of fcntl(2)'s commands for locks; what the kernel leaves in its argument.
+/// Runs an fcntl(2) lock command and returns the lock structure as the kernel left it.
 pub fn fcntl(file: &File, command: i32, (kind, l_start, l_len): Lock) -> io::Result<Lock> {
     let mut lock = libc::flock { l_type: kind as i16, l_whence: 0, l_start, l_len, l_pid: 0 };
     // SAFETY: these commands read and write one `flock`.
@@ -64,27 +65,27 @@ pub fn fcntl(file: &File, command: i32, (kind, l_start, l_len): Lock) -> io::Res
     Ok((lock.l_type.into(), lock.l_start, lock.l_len))
 }
 
-/// A process that has a lock of each sort on all of a file, until it is killed.
+/// Starts a process that holds both a flock and an fcntl lock on the whole file until it is killed.
 pub fn holder(path: &Path) -> io::Result<Guard> {
     let (path, mut command) = (text(path)?, Command::new("sleep"));
     let take = move || {
         let lock = libc::flock { l_type: libc::F_WRLCK as i16, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
-        // SAFETY: the text and the lock outlive the calls.
+        // SAFETY: the C string and the lock outlive the calls.
         unsafe {
             let fd = checked(libc::open(path.as_ptr(), libc::O_RDWR))?;
             checked(libc::flock(fd, libc::LOCK_EX))?;
-            // That of a process would end with the descriptors of this file that exec closes.
+            // Use an OFD lock, because a process-owned lock would be released when exec closes other descriptors of this file.
             checked(libc::fcntl(fd, libc::F_OFD_SETLKW, &raw const lock)).map(drop)
         }
     };
-    // SAFETY: it makes system calls and nothing else.
+    // SAFETY: the closure only makes system calls.
     unsafe { command.pre_exec(take) }.arg("600").spawn().map(Guard)
 }
 
-/// Sends a thread of this process a signal that ends its call and does nothing else.
+/// Sends a thread of this process a signal whose only effect is to interrupt its system call.
 pub fn interrupt(thread: i32) -> io::Result<()> {
     extern "C" fn nothing(_: i32) {}
-    // SAFETY: zeroes are an action without flags, and the handler does nothing.
+    // SAFETY: an all-zero `sigaction` is a valid action without flags, and the handler does nothing.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         action.sa_sigaction = nothing as *const () as usize;
@@ -93,7 +94,7 @@ pub fn interrupt(thread: i32) -> io::Result<()> {
     }
 }
 
-/// What name_to_handle_at(2) gives.
+/// A file handle from name_to_handle_at(2).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub struct Handle {
@@ -106,7 +107,7 @@ impl Handle {
     pub fn of(path: &Path) -> io::Result<Handle> {
         let (path, mut handle, mut mount) = (text(path)?, Handle { len: 32, kind: 0, bytes: [0; 32] }, 0i32);
         let call = libc::SYS_name_to_handle_at;
-        // SAFETY: the handle says how much room it has.
+        // SAFETY: the handle's `len` field states its capacity.
         checked(unsafe {
             libc::syscall(call, libc::AT_FDCWD, path.as_ptr(), &raw mut handle, &raw mut mount, 0)
         })?;
@@ -115,7 +116,7 @@ impl Handle {
 
     pub fn open(&self, mount: &Path) -> io::Result<File> {
         let (mount, flags) = (File::open(mount)?, libc::O_RDONLY | libc::O_CLOEXEC);
-        // SAFETY: the handle is only read, and the descriptor is a new one.
+        // SAFETY: the call only reads the handle, and the returned descriptor is new.
         unsafe {
             let fd = libc::syscall(libc::SYS_open_by_handle_at, mount.as_raw_fd(), &raw const *self, flags);
             Ok(File::from_raw_fd(checked(fd)?))
@@ -123,19 +124,19 @@ impl Handle {
     }
 }
 
-/// The first bytes of a file, shared. Only system calls touch them: a page that does not come is an error then, and no SIGBUS.
+/// A shared mapping of the start of a file. Only system calls access it, so a failed page fault is an error rather than SIGBUS.
 pub struct Mapping(*mut libc::c_void, usize);
 
 impl Mapping {
     pub fn new(file: &File, len: usize, writes: bool) -> io::Result<Mapping> {
         let rights = if writes { ProtFlags::READ | ProtFlags::WRITE } else { ProtFlags::READ };
-        // SAFETY: the kernel chooses a place where nothing is.
+        // SAFETY: the kernel chooses an unused address range.
         Ok(Mapping(unsafe { rustix::mm::mmap(null_mut(), len, rights, MapFlags::SHARED, file, 0) }?, len))
     }
 
-    /// For a system call.
+    /// Returns the mapped bytes, for passing to a system call.
     pub fn bytes(&mut self) -> &mut [u8] {
-        // SAFETY: they are mapped as long as this lives.
+        // SAFETY: the bytes stay mapped as long as `self` lives.
         unsafe { std::slice::from_raw_parts_mut(self.0.cast(), self.1) }
     }
 
@@ -152,14 +153,14 @@ impl Mapping {
     }
 
     pub fn sync(&self) -> io::Result<()> {
-        // SAFETY: it is this mapping.
+        // SAFETY: the range is exactly this mapping.
         Ok(unsafe { rustix::mm::msync(self.0, self.1, MsyncFlags::SYNC) }?)
     }
 }
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: nothing borrows it any more. It cannot fail for a whole mapping.
+        // SAFETY: nothing borrows the mapping any more. Unmapping a whole mapping cannot fail.
         let _ = unsafe { rustix::mm::munmap(self.0, self.1) };
     }
 }

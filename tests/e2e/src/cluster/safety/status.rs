@@ -19,7 +19,7 @@ pub fn register(registry: &mut Registry<'_, '_>) {
     );
 }
 
-/// A firewall drops the lock manager's idle connection, while the heartbeats go on.
+/// A firewall drops the lock manager's idle connection while the heartbeats continue.
 fn lock_port(world: &World) -> Result<()> {
     let cluster = world.cluster("locks", &Plan::nodes(2))?;
     cluster.settles(&[1, 2])?;
@@ -44,7 +44,7 @@ fn lock_port(world: &World) -> Result<()> {
     cluster.member(2).ok("plinth lock -l jobs -t 50 job -- true").map(drop)
 }
 
-/// The cluster has no services, whose failure would give the outage away.
+/// The status must report the outage although the cluster has no services whose failure would reveal it.
 fn no_quorum(world: &World) -> Result<()> {
     let mut cluster = world.cluster("quorum", &Plan::nodes(3))?;
     cluster.settles(&[1, 2, 3])?;

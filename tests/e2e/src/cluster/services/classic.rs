@@ -1,4 +1,4 @@
-//! The test that a new cluster of four nodes and a quorum disk gets, with `clustat` and the log at each step.
+//! The classic acceptance test of a new four-node cluster with a quorum disk, checking `clustat` and the log at each step.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ pub fn four(world: &World) -> Result<()> {
         for id in 1..=4 {
             until(PATIENCE, "the quorum disk votes", || has_disk(id).map(|votes: bool| votes.then_some(())))?;
         }
-        // web1 is the disk's master, and lives longest: each new one would take seconds.
+        // Keep web1, the quorum disk's master, alive longest, because each new election would take seconds.
         site.configure(1, &(domains(&[4, 3, 2, 1]) + &service("web", "domain=\"back\"")))?;
         site.did(1, &["up web 4"])?;
         logs(site, 4, Duration::ZERO, &[STARTING, STARTED])?;
@@ -89,7 +89,7 @@ fn owner_crashes(site: &mut Site, owner: u8) -> Result<()> {
     clustat(site, next, &(owner..=4).collect::<Vec<_>>(), next)
 }
 
-/// Demands lines that end with these words, in this order.
+/// Asserts that a node logs lines that end with `words`, in this order.
 fn logs(site: &Site, id: u8, since: Duration, words: &[&str]) -> Result<()> {
     let member = site.cluster.member(id);
     member.says(since, &words[words.len() - 1..])?;

@@ -1,4 +1,4 @@
-//! What admins ask for, by commands and by the file.
+//! Tests of administrative commands and configuration changes.
 
 use anyhow::{Result, ensure};
 use ha_manager::api::{Preview, op};
@@ -167,12 +167,12 @@ fn unmanaged(site: &mut Site) -> Result<()> {
     has(&site.cluster.show(1, "crm_mon -1")?, &["plinth service release web3", "Started web3 (unmanaged)"])?;
     site.configure(1, &group(1))?;
     site.did(1, &[])?;
-    // The first way out.
+    // The first remedy: restart the node with the resource managed.
     site.boot(&[3])?;
     site.stop(3)?;
     site.runs("second", &[2])?;
     site.did(1, &["down second 3", "down first 3", "up first 2", "up second 2"])?;
-    // The second one.
+    // The second remedy: power the node off and release it.
     site.boot(&[3])?;
     site.runs("second", &[3])?;
     site.configure(1, &group(0))?;

@@ -1,4 +1,4 @@
-//! Daemons that end, come back and lose each other under services that run.
+//! Tests of daemons that exit, restart and lose contact while services are running.
 
 use anyhow::{Result, ensure};
 use ha_manager::api::NodeState;
@@ -26,7 +26,7 @@ pub fn failover(world: &World) -> Result<()> {
     Site::start(world, "failover", 3, "")?.step("failover and failback", failback)
 }
 
-/// One of each vocabulary, which stay on web3 once they are there.
+/// Configures one rgmanager service and one Pacemaker resource, which both stay on web3 once they run there.
 fn two() -> String {
     domains(&[3, 2, 1])
         + &service("web", "domain=\"stay\"")
@@ -46,7 +46,7 @@ fn detached(site: &mut Site) -> Result<()> {
     site.did(1, &["down db 3", "up db 3"])
 }
 
-/// Waits until both run once; where is a race.
+/// Waits until each resource runs on exactly one node. Which node that is depends on a race.
 fn run_once(site: &Site) -> Result<()> {
     site.cluster.settles(&[1, 2, 3])?;
     site.takes_part(3)?;
@@ -60,7 +60,7 @@ fn run_once(site: &Site) -> Result<()> {
 }
 
 fn killed(site: &mut Site) -> Result<()> {
-    // The switch would end the second daemon as well.
+    // Disable the power switch, which would also kill the restarted daemon.
     site.fault("switch", "")?;
     site.cluster.kill(3)?;
     site.cluster.launch(3)?;
@@ -82,7 +82,7 @@ fn cut_off(site: &mut Site) -> Result<()> {
     site.fault("switch", "")?;
     site.cluster.lose("web3 is alone", &between(&[Host(3)], &[Host(1), Host(2)]))?;
     site.notes("stuck - 3")?;
-    // Without quorum it stops them, and the others cannot know that.
+    // Without quorum web3 stops its resources, but the other nodes cannot know that.
     site.runs("web", &[])?;
     site.runs("db", &[])?;
     site.ends(3, "clusvcadm -e web", 247)?;

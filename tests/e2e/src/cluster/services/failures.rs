@@ -1,4 +1,4 @@
-//! Agents that fail, hang and are killed.
+//! Tests of agents that fail, hang or are killed.
 
 use anyhow::{Result, ensure};
 use testkit::wait::until;
@@ -44,7 +44,7 @@ fn late(site: &Site) -> Result<()> {
     )?;
     site.cluster.member(2).says(since, &["Result of start operation for db on web2: ok"])?;
     let since = now();
-    // The first one hangs, and the second one shows that it was asked.
+    // The first monitor hangs. The second removes the fault file, which shows that it ran.
     site.fault(
         "db.2.monitor",
         "echo 'rm \"$fault\"' > \"$fault.new\"; mv \"$fault.new\" \"$fault\"; sleep 600",
@@ -83,7 +83,7 @@ fn forgotten(site: &Site) -> Result<()> {
             + &prefers("app", &[1, 2])),
     )?;
     std::fs::remove_file(site.sign("app", 1))?;
-    // No daemon is asked anything meanwhile.
+    // Wait without sending a request to any daemon.
     site.notes("up app 1")?;
     site.did(1, &["down app 1", "up app 2", "down app 2", "up app 1"])
 }

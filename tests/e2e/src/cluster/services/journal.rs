@@ -1,16 +1,16 @@
-//! What agents and the power switch have done, in their own words: the daemons have no part in it.
+//! The journal in which the agents and the power switch record their actions, independently of the daemons.
 
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, bail};
 
-/// Names of resources that are cloned begin with it.
+/// The name prefix of cloned resources.
 const CLONED: &str = "each-";
 
-/// `up web 1`, `down web 1`, `off - 1`, `stuck - 1`; the parameter `value` may follow.
+/// Journal lines such as `up web 1`, `down web 1`, `off - 1` and `stuck - 1`, optionally followed by the `value` parameter.
 pub type Lines = Vec<String>;
 
-/// Demands that no resource began to start while it was not known to be down on all other nodes.
+/// Asserts that every resource was known to be down on all other nodes when it began to start.
 pub fn never_twice(lines: &[String]) -> Result<()> {
     let mut running: BTreeSet<(&str, &str)> = BTreeSet::new();
     for (n, line) in lines.iter().enumerate() {

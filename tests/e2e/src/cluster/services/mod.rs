@@ -1,4 +1,4 @@
-//! Services on real nodes. Their agents write down what they do, so that nothing has to be believed of the daemons.
+//! Tests of services on real nodes. The agents record their own actions, so the tests need not trust the daemons' reports.
 
 mod classic;
 mod commands;

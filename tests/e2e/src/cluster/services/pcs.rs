@@ -1,4 +1,4 @@
-//! Services that `pcs` and `crm` make, move and take away.
+//! Tests of creating, moving and deleting services with `pcs` and `crm`.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -9,7 +9,7 @@ use super::site::Site;
 use crate::cluster::World;
 use crate::cluster::fencing::has;
 
-/// The test's agent does not describe itself.
+/// `--force` is needed because the test's agent provides no metadata.
 const AGENT: &str = "ocf:test:Agent --force";
 
 pub fn all(world: &World) -> Result<()> {
@@ -20,7 +20,7 @@ pub fn all(world: &World) -> Result<()> {
     site.step("commands on all nodes at once lose nothing", |site| at_once(site))
 }
 
-/// The command ends with `code` and says `words`; by then the agents have done exactly that.
+/// Asserts that the command exits with `code`, prints `words`, and returns only after the agents have done exactly `done`.
 fn call(site: &Site, at: u8, command: &str, code: i32, words: &str, done: &[&str]) -> Result<()> {
     has(&site.ends(at, command, code)?.text(), &[words])?;
     let news = site.news()?;
@@ -69,7 +69,7 @@ fn cleanup(site: &Site) -> Result<()> {
     call(site, 3, "pcs resource cleanup", 0, "resource 'g' is running on node 'web1'", &["up a 1"])
 }
 
-/// A program in the place of ssh. The nodes' sockets are files below their roots.
+/// Creates a stand-in for ssh, which works because the nodes' control sockets are files below their root directories.
 fn ssh(site: &Site, binary: &Path) -> Result<String> {
     let root = site.cluster.member(1).node.root();
     let (path, all) = (root.join("ssh"), root.join("../.."));
@@ -92,7 +92,7 @@ fn stop_and_start(site: &Site) -> Result<()> {
     call(site, 3, "pcs cluster stop", 0, "Stopping Cluster", &[])?;
     call(site, 3, "pcs cluster status", 1, "not currently running", &[])?;
     call(site, 3, &by("false", "start --all --wait=60"), 0, "Started", &[])?;
-    // It may run anywhere, and moves nowhere.
+    // Allow the group on every node, but keep it where it is.
     site.ends(1, "pcs constraint location g prefers web1=50 web2=0 web3=0 --wait", 0)?;
     call(site, 2, &by(&ssh, "stop web1 web3"), 1, "loss of the quorum", &[])?;
     call(site, 2, &by(&ssh, "stop --all --wait=300"), 0, "Stopping Cluster", &["down a 1"])?;
@@ -104,7 +104,7 @@ fn stop_and_start(site: &Site) -> Result<()> {
     site.runs("a", &[1])?;
     site.did(3, &["up a 1"])?;
     call(site, 3, "crm status", 0, "Started web1", &[])?;
-    // The one binary describes this agent itself.
+    // The `plinth` binary provides this agent's metadata itself.
     call(
         site,
         3,

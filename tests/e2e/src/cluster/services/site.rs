@@ -1,4 +1,4 @@
-//! A cluster with the test's agent and power switch, and what a case does to it.
+//! A cluster fixture with the test's resource agent and power switch, and the operations that cases perform on it.
 
 use std::cell::Cell;
 use std::io::Write;
@@ -25,29 +25,29 @@ const POWER: &str = include_str!("power.sh");
 /// Names for [`service`]: no two scripts may have the same file.
 const SERVICES: [&str; 6] = ["web", "cold", "back", "a", "b", "c"];
 
-/// See the module.
+/// A cluster whose agents and power switch record their actions in a journal.
 pub struct Site<'a> {
     pub cluster: Cluster<'a>,
     pub plan: Plan,
     dir: PathBuf,
     version: Cell<u64>,
-    /// Lines of the journal that a step has looked at.
+    /// The number of journal lines that the steps have consumed.
     read: Cell<usize>,
 }
 
-/// A resource of pacemaker's that the test's agent runs.
+/// Returns the XML of a Pacemaker resource that uses the test's agent.
 pub fn primitive(id: &str, attributes: &str, inner: &str) -> String {
     format!("<primitive id=\"{id}\" agent=\"ocf:test:Agent\" {attributes}>{inner}</primitive>")
 }
 
-/// One of rgmanager's services with a script of the same name, for [`Site::configure`].
+/// Returns the XML of an rgmanager service with a script of the same name, for [`Site::configure`].
 pub fn service(name: &str, attributes: &str) -> String {
     format!(
         "<service name=\"{name}\" {attributes}><script name=\"{name}\" file=\"@SCRIPTS@/{name}\"/></service>"
     )
 }
 
-/// `rsc` would rather run on these nodes, in this order.
+/// Returns location constraints that make `rsc` prefer these nodes, in this order.
 pub fn prefers(rsc: &str, nodes: &[u8]) -> String {
     let one = |(n, id): (usize, &u8)| {
         format!("<location rsc=\"{rsc}\" node=\"web{id}\" score=\"{}\"/>", 50 - 10 * n)
@@ -55,7 +55,7 @@ pub fn prefers(rsc: &str, nodes: &[u8]) -> String {
     nodes.iter().enumerate().map(one).collect()
 }
 
-/// Ordered domains of these nodes: `back`, and `stay` with `nofailback`.
+/// Returns two ordered failover domains of these nodes: `back`, and `stay` with `nofailback`.
 pub fn domains(nodes: &[u8]) -> String {
     let member =
         |(n, id): (usize, &u8)| format!("<failoverdomainnode name=\"web{id}\" priority=\"{}\"/>", n + 1);
@@ -73,7 +73,7 @@ fn install(path: &Path, text: &str) -> Result<()> {
 }
 
 impl<'a> Site<'a> {
-    /// Nodes without services. `more`: other elements of cluster.conf.
+    /// Starts a cluster without services. `more` holds additional elements of cluster.conf.
     pub fn start(world: &'a World, name: &str, nodes: u8, more: &str) -> Result<Site<'a>> {
         let dir = world.scratch.at().join(name);
         install(&dir.join("agents/fence_power"), &POWER.replace("@ALL@", &dir.display().to_string()))?;
@@ -91,7 +91,7 @@ impl<'a> Site<'a> {
         Ok(Site { cluster, plan, dir, version: Cell::new(1), read: Cell::new(0) })
     }
 
-    /// A step of the case, after which nothing may have run twice.
+    /// Runs a step of the case, and asserts that no resource ever ran on two nodes at once.
     pub fn step(&mut self, what: &str, step: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         self.cluster.story.mark(format!("== {what}"));
         let done = step(self).and(never_twice(&self.journal()?));
@@ -101,7 +101,7 @@ impl<'a> Site<'a> {
         })
     }
 
-    /// The next cluster.conf, with `inner` in its `rm`.
+    /// Returns the next version of cluster.conf, with `inner` in its `rm` element.
     pub fn text(&self, inner: &str) -> String {
         let inner =
             inner.replace("@SCRIPTS@", &self.dir.join("scripts").display().to_string()).replace("><", ">\n<");
@@ -110,27 +110,27 @@ impl<'a> Site<'a> {
         plan.configuration().replace("config_version=\"1\"", &version)
     }
 
-    /// Where [`Site::text`] is to be found as a file.
+    /// Writes [`Site::text`] to a file and returns the path.
     pub fn draft(&self, inner: &str) -> Result<String> {
         let path = self.dir.join("next.conf");
         std::fs::write(&path, self.text(inner))?;
         Ok(path.display().to_string())
     }
 
-    /// Gives that to the cluster at a node.
+    /// Submits the next version of cluster.conf on node `at`.
     pub fn update(&self, at: u8, inner: &str) -> Result<()> {
         self.cluster.member(at).ok(&format!("ccs_tool update {}", self.draft(inner)?))?;
         self.version.set(self.version.get() + 1);
         Ok(())
     }
 
-    /// The same, and waits for all that follows.
+    /// Submits the next version of cluster.conf and waits until the cluster has settled.
     pub fn configure(&self, at: u8, inner: &str) -> Result<Status> {
         self.update(at, inner)?;
         self.rests(at)
     }
 
-    /// The same, after all that there was has stopped, and with no faults and no news.
+    /// Clears all faults, stops all existing resources, applies `inner`, and skips the journal lines written so far.
     pub fn begin(&self, inner: &str) -> Result<()> {
         std::fs::read_dir(self.dir.join("faults"))?.try_for_each(|e| std::fs::remove_file(e?.path()))?;
         self.configure(1, "")?;
@@ -148,7 +148,7 @@ impl<'a> Site<'a> {
         format!("{status:?}\nits log:\n{}", tail(self.cluster.member(at).node.log(), 30))
     }
 
-    /// Waits until nothing is left to do.
+    /// Waits until the service manager has nothing left to do.
     pub fn rests(&self, at: u8) -> Result<Status> {
         let wait = Wait { config_version: self.version.get(), limit_ms: PATIENCE.as_millis() as u64 };
         let status: Status = self.ask(at, op::WAIT, &wait)?;
@@ -156,11 +156,11 @@ impl<'a> Site<'a> {
         Ok(status)
     }
 
-    /// Waits until a node's status is like that.
+    /// Waits until a node's status satisfies `is_so`.
     pub fn shows(&self, at: u8, what: &str, is_so: impl Fn(&Status) -> bool) -> Result<Status> {
         let mut last = Status::default();
         let found = until(PATIENCE, what, || {
-            // A daemon that has just started is in no cluster yet.
+            // A daemon that has just started has not joined the cluster yet.
             let Ok(status) = self.ask(at, op::STATUS, &serde_json::json!({})) else { return Ok(None) };
             last = status;
             Ok(is_so(&last).then_some(()))
@@ -168,12 +168,12 @@ impl<'a> Site<'a> {
         found.with_context(|| self.told(at, &last)).map(|()| last)
     }
 
-    /// The file that stands for a resource that runs.
+    /// Returns the marker file that exists while a resource runs on a node.
     pub fn sign(&self, name: &str, id: u8) -> PathBuf {
         self.dir.join(format!("{id}/root/run/runs-{name}"))
     }
 
-    /// Waits until it runs on exactly these nodes, by the agent's files.
+    /// Waits until the agent's marker files show the resource on exactly these nodes.
     pub fn runs(&self, name: &str, nodes: &[u8]) -> Result<()> {
         let now =
             || self.cluster.ids().into_iter().filter(|&id| self.sign(name, id).exists()).collect::<Vec<_>>();
@@ -189,14 +189,14 @@ impl<'a> Site<'a> {
         Ok(text.lines().map(|line| line.trim_end().to_owned()).collect())
     }
 
-    /// What was done since the last look.
+    /// Returns the journal lines added since the previous call.
     pub fn news(&self) -> Result<Lines> {
         let mut all = self.journal()?;
         let before = self.read.replace(all.len());
         Ok(all.split_off(before))
     }
 
-    /// Waits for rest, and demands that exactly this was done since the last look.
+    /// Waits until the cluster has settled, and asserts that the new journal lines are exactly `wanted`.
     pub fn did(&self, at: u8, wanted: &[&str]) -> Result<()> {
         self.rests(at)?;
         let news = self.news()?;
@@ -204,19 +204,19 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    /// Waits for a line that no look has seen yet.
+    /// Waits until `line` appears among the unconsumed journal lines.
     pub fn notes(&self, line: &str) -> Result<()> {
         let is_there = || Ok(self.journal()?[self.read.get()..].iter().any(|l| l == line).then_some(()));
         until(PATIENCE, &format!("the journal has {line:?}"), is_there)
     }
 
-    /// From now on the agent begins with `code` for `NAME.NODE.ACTION`; any code for `switch` breaks the power switch.
+    /// Makes the agent run the shell `code` first for `NAME.NODE.ACTION`. Any code for `switch` breaks the power switch.
     pub fn fault(&self, of: &str, code: &str) -> Result<()> {
         std::fs::write(self.dir.join("fault.new"), code)?;
         Ok(std::fs::rename(self.dir.join("fault.new"), self.dir.join("faults").join(of))?)
     }
 
-    /// Whether a fault is still there: one may remove itself.
+    /// Whether a fault still exists. A fault may remove itself.
     pub fn has_fault(&self, of: &str) -> bool {
         self.dir.join("faults").join(of).exists()
     }
@@ -225,7 +225,7 @@ impl<'a> Site<'a> {
         Ok(std::fs::remove_file(self.dir.join("faults").join(of))?)
     }
 
-    /// A command that has to end with `code`.
+    /// Runs a command that must exit with `code`.
     pub fn ends(&self, at: u8, command: &str, code: i32) -> Result<Output> {
         let said = self.cluster.member(at).run(command)?;
         self.cluster
@@ -240,20 +240,20 @@ impl<'a> Site<'a> {
         Ok(said)
     }
 
-    /// SIGTERM, and its end.
+    /// Sends SIGTERM to a daemon and waits for it to exit.
     pub fn stop(&mut self, id: u8) -> Result<Duration> {
         let since = self.cluster.story.mark(format!("web{id} is stopped"));
         self.cluster.member_mut(id).node.stop().map(|()| since)
     }
 
-    /// SIGTERM alone.
+    /// Sends SIGTERM to a daemon without waiting.
     pub fn signal(&self, id: u8) -> Result<()> {
         self.cluster.story.mark(format!("web{id} is asked to stop"));
         let pid = rustix::process::Pid::from_raw(self.cluster.member(id).node.pid()?.try_into()?);
         Ok(rustix::process::kill_process(pid.context("no process")?, rustix::process::Signal::TERM)?)
     }
 
-    /// Starts the daemons of `ids`, and waits until all of these take services.
+    /// Starts the daemons of `ids`, and waits until all these nodes can run services.
     pub fn boot(&mut self, ids: &[u8]) -> Result<()> {
         for &id in ids {
             let node = &mut self.cluster.member_mut(id).node;
@@ -271,7 +271,7 @@ impl<'a> Site<'a> {
             .map(drop)
     }
 
-    /// A machine whose daemon has ended loses power: nothing of it runs any more.
+    /// Simulates powering off a host whose daemon has exited, so that none of its resources run any more.
     pub fn power_off(&self, id: u8) -> Result<()> {
         std::fs::remove_dir_all(self.dir.join(format!("{id}/root/run")))?;
         let mut journal = std::fs::File::options().append(true).open(self.dir.join("journal"))?;

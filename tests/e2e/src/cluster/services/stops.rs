@@ -1,4 +1,4 @@
-//! Stops that do not succeed: the node is fenced, and only then does another one take over.
+//! Tests of failed stops: the node is fenced, and only then does another node take over.
 
 use anyhow::{Result, ensure};
 

@@ -1,4 +1,4 @@
-//! The disks of a machine, which lose unflushed writes when its power fails.
+//! A host's disks, which lose unflushed writes on power failure.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -19,7 +19,7 @@ use rustix::mount::{MoveMountFlags, move_mount};
 use testkit::command::Run;
 use testkit::wait::DEFAULT_TIMEOUT;
 
-/// The size that the machines' boot script gives their data disk.
+/// The size that the hosts' boot script gives their data disk.
 const DATA_BYTES: usize = 64 << 20;
 const SECTOR_BYTES: usize = 512;
 
@@ -38,7 +38,7 @@ struct Cache {
     durable: Vec<u8>,
     unflushed: Vec<std::ops::Range<usize>>,
     condition: Condition,
-    /// Counts power losses. It is the handle of open files, so requests from before the last one fail.
+    /// Counts power losses. Open files use it as their handle, so requests from before the last power loss fail.
     boot: u64,
 }
 
@@ -46,7 +46,7 @@ struct Cache {
 struct DiskFile(Arc<(Mutex<Cache>, Condvar)>);
 
 impl DiskFile {
-    /// Runs `work` once the disk is not hung, unless it fails.
+    /// Waits while the disk is hung, then runs `work` unless the disk is failing.
     fn request<T>(&self, handle: u64, work: impl FnOnce(&mut Cache) -> Option<T>) -> Option<T> {
         let is_hung = |cache: &mut Cache| cache.condition == Condition::Hung && cache.boot == handle;
         let mut cache = self.0.1.wait_while(lock(&self.0.0), is_hung).unwrap_or_else(PoisonError::into_inner);
@@ -144,7 +144,7 @@ impl DataDisk {
         self.file.0.1.notify_all();
     }
 
-    /// Keeps none, about half, or most of the unflushed sectors.
+    /// Simulates a power loss that preserves none, about half, or most of the unflushed sectors.
     pub fn lose_power(&self, random: &mut SeededRandom) {
         let (cache, kept_percent) = (&mut *lock(&self.file.0.0), [0, 0, 50, 90][random.below(4) as usize]);
         for start in cache.unflushed.drain(..).flat_map(|bytes| bytes.step_by(SECTOR_BYTES)) {
@@ -159,7 +159,7 @@ impl DataDisk {
         self.file.0.1.notify_all();
     }
 
-    /// Its first `bytes`, as reads return them.
+    /// Returns the first `bytes` bytes as a read would see them.
     pub fn content(&self, bytes: usize) -> Vec<u8> {
         lock(&self.file.0.0).visible[..bytes].to_vec()
     }
@@ -175,14 +175,14 @@ impl Drop for DataDisk {
     }
 }
 
-/// An ext4 for everything that a machine changes below `/`: its configuration and the daemon's state.
+/// An ext4 file system for everything that a host changes below `/`: its configuration and the daemon's state.
 pub struct RootDisk {
     image: PathBuf,
     at: PathBuf,
 }
 
 impl RootDisk {
-    /// Creates it, and mounts it at the new directory `at`.
+    /// Creates the file system and mounts it on the new directory `at`.
     pub fn create(at: &Path) -> Result<RootDisk> {
         let disk = RootDisk { image: at.with_extension("img"), at: at.to_owned() };
         std::fs::create_dir(at)?;
@@ -192,7 +192,7 @@ impl RootDisk {
     }
 
     fn mount(&self) -> Result<()> {
-        // Always a new loop device: a machine that is booting may still hold the last one's file system.
+        // Always use a new loop device, because a booting host may still hold the previous device's file system.
         let script =
             r#"loop=$(losetup -f --show "$0"); mount $loop "$1"; code=$?; losetup -d $loop; exit $code"#;
         Run::new("sh").args(["-c", script]).args([&self.image, &self.at]).success().map(drop)
@@ -210,7 +210,7 @@ impl RootDisk {
         Ok(())
     }
 
-    /// Mounts it again, which replays its journal.
+    /// Remounts the file system, which replays its journal.
     pub fn recover(&self) -> Result<()> {
         Run::new("umount").arg("-l").arg(&self.at).success()?;
         self.mount()

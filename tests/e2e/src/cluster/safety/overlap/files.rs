@@ -1,4 +1,4 @@
-//! The GFS2 stack: both nodes create files and append to a shared one, and log each that was synced.
+//! The GFS2 stack: both nodes create files, append to a shared file, and log each write that was synced.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
@@ -9,8 +9,8 @@ use super::Stack;
 use super::site::{NODES, Site};
 use crate::cluster::walks::machines::name;
 
-/// A unit that runs from each boot on. `load` exists only on the GFS2, so nothing is written while that is not mounted. /var/log
-/// belongs to the test and survives a power loss.
+/// Installs a unit that starts at every boot. `load` exists only on the GFS2 file system, so nothing is written while it is
+/// unmounted. /var/log belongs to the test and survives a power loss.
 const WRITER: &str = r#"cat > /usr/local/bin/writer <<'EOF'
 while sleep 0.3; do
     read -r id < /proc/sys/kernel/random/uuid
@@ -20,7 +20,7 @@ EOF
 printf '[Service]\nType=oneshot\nExecStart=setsid sh /usr/local/bin/writer </dev/null >/dev/null 2>&1 &\n' > /etc/units/writer.service
 touch /var/log/synced; systemctl enable writer"#;
 
-/// See the module.
+/// The GFS2 stack and its verification state.
 #[derive(Default)]
 pub struct Files {
     /// Files that were verified and deleted.
@@ -58,7 +58,7 @@ impl Stack for Files {
         NODES.iter().try_for_each(|&host| site.machines.ok(host, WRITER).map(drop))
     }
 
-    /// The writers are processes of the nodes.
+    /// Does nothing, because the writers run as processes on the nodes.
     fn load(&self, _: &Site<'_>, _: &AtomicBool) -> Result<()> {
         Ok(())
     }

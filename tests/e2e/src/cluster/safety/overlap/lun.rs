@@ -23,12 +23,12 @@ const BLOCKS: usize = 96;
 const STRIDE_BYTES: usize = 512 << 10;
 const FUA: u8 = 8;
 
-/// See the module.
+/// The HA target stack and the model of its LUN's contents.
 #[derive(Default)]
 pub struct Lun {
-    /// Successful durable writes.
+    /// The number of successful durable writes.
     progress: AtomicU64,
-    /// Held during each command, and by whoever needs the disks to stand still.
+    /// Locked during each command, and whenever the disk contents must not change.
     model: Mutex<Model>,
     corruption: Mutex<Option<String>>,
 }
@@ -50,7 +50,7 @@ fn lba(block: usize) -> u32 {
 }
 
 impl Lun {
-    /// A write may be torn between sectors, so each sector is judged by itself.
+    /// Checks each sector separately, because a write may be torn between sectors.
     fn check(&self, model: &Model, block: usize, data: &[u8]) {
         let is_allowed =
             |sector: &[u8]| model.blocks[block].iter().any(|n| sector == n.to_be_bytes().repeat(64));
@@ -129,7 +129,7 @@ impl Stack for Lun {
     fn verify(&self, site: &Site<'_>) -> Result<()> {
         let model = lock(&self.model);
         let disks = || NODES.map(|host| site.data[&host].content(BLOCKS * STRIDE_BYTES));
-        // A write of a session that has timed out may still be on its way.
+        // A write from a session that has timed out may still be in flight.
         let content = until(DEFAULT_TIMEOUT, "both disks to be identical", || {
             let [one, other] = disks();
             Ok((one == other).then_some(one))

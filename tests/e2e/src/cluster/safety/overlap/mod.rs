@@ -1,8 +1,8 @@
-//! Seeded overlapping failures of whole machines, under a load that knows which writes were acknowledged.
+//! Seeded overlapping failures of whole hosts, under a workload that tracks which writes were acknowledged.
 //!
-//! Each round starts two to four faults at random times, so that later ones hit the recovery from earlier ones. When all have
-//! ended, the cluster must become healthy by itself or through the commands that `plinth status` names, and no write may be lost.
-//! The seed decides the faults and their times; the processes are real, so a failing seed need not fail again.
+//! Each round starts two to four faults at random times, so that later faults hit the recovery from earlier ones. When all have
+//! ended, the cluster must become healthy automatically or through the commands that `plinth status` suggests, and no write may
+//! be lost. The seed determines the faults and their times. The processes are real, so a failing seed may not fail again.
 
 mod disks;
 mod files;
@@ -25,9 +25,9 @@ use site::{Fault, NODES, REPLICA_PORT, Site, WITNESS};
 const LOCK_MANAGER_PORT: u16 = 21064;
 /// How long the cluster gets to recover before the operator steps in, and after each intervention.
 const OPERATOR_DELAY: Duration = Duration::from_secs(15);
-/// How often the operator looks before the round fails.
+/// How many times the operator checks the cluster before the round fails.
 const OPERATOR_VISITS_MAX: usize = 10;
-/// The beginnings of commands that change something. The operator types them if `plinth status` names them.
+/// Prefixes of repair commands. The simulated operator runs such a command if `plinth status` suggests it.
 const REPAIRS: &[&str] = &[
     "drbdadm attach",
     "drbdadm adjust",
@@ -56,11 +56,11 @@ trait Stack: Default + Sync {
     const PRIMARIES: u8;
 
     fn configure(&self, site: &Site<'_>) -> Result<()>;
-    /// Runs the part of the load that is in the test, until `stop` is set.
+    /// Runs the part of the workload that is in the test process, until `stop` is set.
     fn load(&self, site: &Site<'_>, stop: &AtomicBool) -> Result<()>;
     /// The number of acknowledged durable writes of each writer.
     fn progress(&self, site: &Site<'_>) -> Result<Vec<u64>>;
-    /// Checks that all of them are there. The cluster is healthy.
+    /// Checks that all acknowledged writes are present. Called while the cluster is healthy.
     fn verify(&self, site: &Site<'_>) -> Result<()>;
 }
 
@@ -96,7 +96,7 @@ fn rounds(site: &Site<'_>, stack: &impl Stack) -> Result<()> {
     Ok(())
 }
 
-/// Faults with their beginnings and ends.
+/// Faults with their start and end times.
 type Schedule = Vec<(Fault, Duration, Duration)>;
 
 fn schedule(random: &mut SeededRandom, token: Duration) -> Schedule {
@@ -174,7 +174,7 @@ fn recover(site: &Site<'_>, stack: &impl Stack) -> Result<bool> {
     )
 }
 
-/// Types the repairs that `plinth status` names. Returns whether there were any.
+/// Runs the repair commands that `plinth status` suggests. Returns whether there were any.
 fn intervene(site: &Site<'_>) -> Result<bool> {
     let mut has_typed = false;
     for host in NODES {

@@ -1,4 +1,4 @@
-//! Two nodes with a replica, their witness and a client; and the faults that happen to them.
+//! A fixture of two nodes with a replica, their witness and a client, with fault injection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -19,7 +19,7 @@ const SERVERS: [Host; 3] = [NODES[0], NODES[1], WITNESS];
 pub const REPLICA_PORT: u16 = 7789;
 const KEY: &str = "0123456789abcdef0123456789abcdef";
 
-/// Something that goes wrong for a while.
+/// A temporary fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     PowerLoss(Host),
@@ -32,9 +32,9 @@ pub enum Fault {
     DaemonPaused(Host),
 }
 
-/// See the module.
+/// The hosts of the test, with their disks and power state.
 pub struct Site<'a> {
-    /// Dropped first: its processes have the disks open.
+    /// Dropped first, because the hosts' processes have the disks open.
     pub machines: Machines<'a>,
     pub data: BTreeMap<Host, DataDisk>,
     roots: BTreeMap<Host, RootDisk>,
@@ -42,7 +42,7 @@ pub struct Site<'a> {
 }
 
 impl<'a> Site<'a> {
-    /// A cluster without services, and the replica r0, which is in sync and primary on the first node.
+    /// Starts a cluster without services, and the replica r0, which is in sync and primary on the first node.
     pub fn start(world: &'a World, primaries: u8) -> Result<Site<'a>> {
         let (mut data, mut roots) = (BTreeMap::new(), BTreeMap::new());
         for host in SERVERS {
@@ -83,7 +83,7 @@ impl<'a> Site<'a> {
         !lock(&self.off).contains(&host)
     }
 
-    /// `fault` begins; `active` has all faults that last, including this one.
+    /// Starts `fault`. `active` lists all current faults, including this one.
     pub fn begin(&self, fault: Fault, active: &[Fault], random: &mut SeededRandom) -> Result<()> {
         match fault {
             Fault::PowerLoss(host) => self.lose_power(&[host], random),
@@ -94,7 +94,7 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// `fault` ends; `active` has the others that last.
+    /// Ends `fault`. `active` lists the remaining faults.
     pub fn end(&self, fault: Fault, active: &[Fault]) -> Result<()> {
         let stays_off = |host: &Host| {
             active.iter().any(|&other| other == Fault::PowerLossOfAll || other == Fault::PowerLoss(*host))
@@ -133,7 +133,7 @@ impl<'a> Site<'a> {
         self.machines.ok(host, &format!("{note} kill -s {signal} $(cat /run/plinthd.unit); true")).map(drop)
     }
 
-    /// Sets the network and the disks to what `active` says.
+    /// Applies the network and disk faults in `active`.
     fn apply(&self, active: &[Fault]) -> Result<()> {
         let (star, mut lost, mut ports) = (&self.machines.world.star, Vec::new(), Vec::new());
         let mut conditions = BTreeMap::from(NODES.map(|host| (host, Condition::Working)));
@@ -165,7 +165,7 @@ impl<'a> Site<'a> {
 }
 
 impl Drop for Site<'_> {
-    /// A process that waits for a hung disk cannot be killed.
+    /// Unblocks the disks, because a process that waits for a hung disk cannot be killed.
     fn drop(&mut self) {
         self.data.values().for_each(|disk| disk.set(Condition::Working));
     }

@@ -39,7 +39,7 @@ fn replace_disk(pair: &Pair<'_>, dir: &Path, options: &str) -> Result<()> {
 
 fn start_alone(pair: &mut Pair<'_>) -> Result<()> {
     let owner = pair.well()?;
-    // The standby first: the owner then has the latest data, and no time to note that.
+    // Power off the standby first, so that the owner has the latest data but no time to record that fact.
     pair.power_off(3 - owner)?;
     pair.power_off(owner)?;
     pair.power_on(owner)?;
