@@ -1,4 +1,4 @@
-//! The target of a case: our tgtd in its namespace, with one or more units, and what /proc says of it.
+//! The target fixture: tgtd in its own namespace with one or more LUNs, and its statistics from /proc.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -17,9 +17,9 @@ pub const IQN: &str = "iqn.2026-11.org.plinth.e2e:target";
 pub struct World {
     /// The namespaces.
     pub net: Net,
-    /// Our programs.
+    /// The programs under test.
     pub programs: Programs,
-    /// Where files go.
+    /// The scratch directory.
     pub scratch: PathBuf,
 }
 
@@ -47,7 +47,7 @@ impl World {
         })
     }
 
-    /// A target with one unit of `size_bytes`, in a folder of that name.
+    /// Starts a target with one LUN of `size_bytes`, with its files in the directory `name`.
     pub fn target(
         &self,
         name: &str,
@@ -62,7 +62,7 @@ impl World {
         self.target_on(name, portals, &path, params)
     }
 
-    /// A target with one unit on the file at `path`.
+    /// Starts a target with one LUN backed by the file at `path`.
     pub fn target_on(&self, name: &str, portals: &[SocketAddr], path: &Path, params: &str) -> Result<Target> {
         let options = Options {
             portals: portals.to_vec(),
@@ -80,11 +80,11 @@ impl World {
     }
 }
 
-/// A file system in memory, unmounted when dropped.
+/// A tmpfs that is unmounted on drop.
 pub struct Tmpfs(PathBuf);
 
 impl Tmpfs {
-    /// Mounts it. It has room for whole pages of 4 KiB, one by one.
+    /// Mounts a tmpfs that allocates single 4 KiB pages rather than huge pages.
     pub fn mount(at: &Path, size_mib: u32) -> Result<Self> {
         std::fs::create_dir_all(at)?;
         Run::new("mount")
@@ -94,7 +94,7 @@ impl Tmpfs {
         Ok(Self(at.to_owned()))
     }
 
-    /// Where it is.
+    /// Returns the mount point.
     pub fn at(&self) -> &Path {
         &self.0
     }
@@ -108,11 +108,12 @@ impl Drop for Tmpfs {
     }
 }
 
-/// Stops a process, and lets it go on when dropped.
+/// Pauses a process, and resumes it on drop.
 pub struct Stopped(u32);
 
 impl Stopped {
-    /// Stops it. Its other threads go on until the one that takes the signal has had a processor: that is waited for.
+    /// Sends SIGSTOP and waits until all threads have stopped, because they keep running until the thread that takes the signal
+    /// is scheduled.
     pub fn new(pid: u32) -> Result<Self> {
         Run::new("kill").args(["-STOP", &pid.to_string()]).success()?;
         let stopped = Self(pid);
@@ -135,7 +136,7 @@ impl Drop for Stopped {
     }
 }
 
-/// A number in /proc/PID/status, in KiB.
+/// Returns VmRSS from /proc/PID/status, in KiB.
 pub fn resident_kib(pid: u32) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).context("the daemon is gone")?;
     let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:")).context("no VmRSS")?;
@@ -145,7 +146,7 @@ pub fn resident_kib(pid: u32) -> Result<u64> {
 /// User and system time of the process, in clock ticks (10 ms).
 pub fn cpu_ticks(pid: u32) -> Result<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).context("the daemon is gone")?;
-    // The name, in parentheses, may hold anything; utime and stime are fields 14 and 15 of the line.
+    // The name in parentheses may contain any character. utime and stime are fields 14 and 15 of the line.
     let after = stat.rsplit_once(") ").context("/proc/PID/stat")?.1;
     let fields: Vec<&str> = after.split(' ').collect();
     Ok(fields[11].parse::<u64>()? + fields[12].parse::<u64>()?)

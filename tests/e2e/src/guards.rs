@@ -1,4 +1,4 @@
-//! Who must not get in, and who must not keep others out.
+//! Tests of the target's access control and of its protection against initiators that block others.
 
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
@@ -44,7 +44,7 @@ fn stopped_writers(world: &World) -> Result<()> {
     let _target = world.target("stopped", &[portal(TARGET), portal(SIDE)], 64 * MIB, "")?;
     world.net.inside(|| {
         let data = vec![0x5a; 16 << 20];
-        // More than all threads together gather at a time.
+        // Enough hosts to exceed the write buffer limits of all reactors together.
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         let hosts = 1 + threads * limits::REACTOR_WRITE_BYTES_MAX / (4 * data.len());
         let mut stopped = Vec::new();
@@ -64,12 +64,12 @@ fn stopped_writers(world: &World) -> Result<()> {
     })
 }
 
-/// A login with these keys; the status.
+/// Logs in with these keys, and returns the client and the login status.
 fn login(to: SocketAddr, keys: &[(&str, &str)]) -> Result<(Client, [u8; 2])> {
     let mut client = Client::connect(to)?;
     let mut pdu = Pdu::new(0x43, 0x87).set(16, 1).set(24, 1);
     pdu.head[8..14].copy_from_slice(&[0x80, 0, 0, 9, 0, 0]);
-    // Nothing is left for the target to propose: one request is the whole login.
+    // Leave no key for the target to propose, so that one request completes the login.
     let rest = [
         ("ErrorRecoveryLevel", "0"),
         ("InitialR2T", "Yes"),
@@ -116,7 +116,7 @@ fn reserve(client: &mut Client, action: u8, kind: u8, old: u64, new: u64, flags:
     client.command(1, &[0x5f, action, kind, 0, 0, 0, 0, 0, 24, 0], &data, 0)?.good().map(drop)
 }
 
-/// Registers, and reserves the disk for its own writes; over a loss of power too.
+/// Registers with APTPL and takes a Write Exclusive reservation.
 fn hold(number: u32) -> Result<Client> {
     let mut client = Client::login(portal(TARGET), number, IQN)?;
     client.settle(1)?;
@@ -125,7 +125,7 @@ fn hold(number: u32) -> Result<Client> {
     Ok(client)
 }
 
-/// What a write of another initiator ends with.
+/// Returns the status of a write from another initiator.
 fn write_by(number: u32, target: &str) -> Result<u8> {
     let mut client = Client::login(portal(TARGET), number, target)?;
     client.settle(1)?;
@@ -154,7 +154,7 @@ fn reservations(world: &World) -> Result<()> {
         Ok(())
     })?;
     drop(holder);
-    // The same disk made again has them; a new one at its place does not.
+    // A LUN that is recreated on the same disk keeps its reservations, but a new disk at the same path does not get them.
     let delete = |target: &mut Target, tid: &str| {
         target.admin(&["--mode", "logicalunit", "--op", "delete", "--tid", tid, "--lun", "1"]).map(drop)
     };
@@ -168,7 +168,7 @@ fn reservations(world: &World) -> Result<()> {
     unit(&mut target, 1, &disk, same)?;
     ensure!(world.net.inside(|| write_by(503, IQN))? == 0, "a new disk has the reservations of the old one");
     world.net.inside(|| hold(500))?;
-    // A file that is damaged costs its own unit, and no other.
+    // A corrupt reservation file takes only its own LUN offline.
     let other = world.scratch.join("reservations/lun2.img");
     sparse_file(&other, 64 * MIB)?;
     unit(&mut target, 2, &other, "")?;

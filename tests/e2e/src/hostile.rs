@@ -1,4 +1,4 @@
-//! What a broken or malicious initiator does, and what the others may notice of it: nothing.
+//! Tests that a broken or malicious initiator has no effect on other initiators.
 
 use std::io::Read;
 use std::net::TcpStream;
@@ -24,7 +24,7 @@ pub fn register(registry: &mut Registry<'_, '_>) {
     registry.add_on_two_hosts("e2e::target::slow_initiator_does_not_block_others", slow);
 }
 
-/// Numbers that look random and are the same in every run.
+/// A deterministic pseudo-random number generator.
 struct Random(u64);
 
 impl Random {
@@ -44,7 +44,7 @@ impl Random {
     }
 }
 
-/// The daemon lives, has not grown, and serves a proper initiator.
+/// Asserts that the daemon is alive, has not grown much, and serves a well-behaved initiator.
 fn healthy(target: &mut Target, initiator: u32, before_kib: u64) -> Result<()> {
     ensure!(target.runs(), "the daemon died; its log:\n{}", interop::target::tail(&target.log(), 20));
     let mut client =
@@ -64,22 +64,22 @@ fn garbage(world: &World) -> Result<()> {
         for round in 0..300 {
             let mut client = Client::connect(portal(TARGET))?;
             let mut bytes = match round % 4 {
-                // Anything at all.
+                // Random bytes.
                 0 => random.bytes(1 + random.0 as usize % 3000),
-                // A login that announces the largest data segment, and some of it.
+                // A login that announces the largest possible data segment and sends only part of it.
                 1 => {
                     let mut pdu = Pdu::new(0x43, 0x87).bytes();
                     pdu[5..8].copy_from_slice(&[0xff; 3]);
                     pdu.extend(random.bytes(2000));
                     pdu
                 }
-                // A login with keys that are none.
+                // A login with garbage instead of keys.
                 2 => {
                     let mut pdu = Pdu::new(0x43, 0x87);
                     pdu.data = random.bytes(512);
                     pdu.bytes()
                 }
-                // Any PDU but a login.
+                // A PDU with a random opcode in place of a login.
                 _ => Pdu::new((random.next() % 64) as u8, 0x80).bytes(),
             };
             bytes.truncate(8000);
@@ -117,7 +117,7 @@ fn mutated(world: &World) -> Result<()> {
                 }
             }
             let mut rest = [0; 4096];
-            // What it answers, if it does, is of no interest here.
+            // The response, if any, is irrelevant here.
             let _ = client.stream().read(&mut rest);
         }
         healthy(&mut target, 50, before)
@@ -161,7 +161,7 @@ fn closed(connections: &[TcpStream]) -> Result<usize> {
     Ok(count)
 }
 
-/// So many reads of one session, one after the other.
+/// Issues `count` reads on one session, one at a time.
 fn read_on(client: &mut Client, count: u32) -> Result<()> {
     (0..count).try_for_each(|number| client.read(1, number % 1000 * 8, 8).map(drop))
 }
@@ -174,7 +174,7 @@ fn stops_reading(world: &World) -> Result<()> {
         proper.settle(1)?;
         let mut stuck = Client::login(portal(TARGET), 71, IQN)?;
         stuck.settle(1)?;
-        // 64 reads of 256 KiB: more than the sockets hold.
+        // 64 reads of 256 KiB exceed the socket buffers.
         for number in 0..64 {
             stuck.start(1, &rw(0x28, number * 512, 512, 0), &[], 256 << 10)?;
         }
@@ -184,7 +184,7 @@ fn stops_reading(world: &World) -> Result<()> {
             held < before + (128 << 10),
             "it holds {held} KiB for a connection that does not read, from {before}"
         );
-        // Dropped when a send has made no progress for the limit's time: then the daemon has no connection 71 any more.
+        // The target drops connection 71 once a send has made no progress for the time limit.
         let timeout = Duration::from_secs(limits::TX_STALL_SECONDS_MAX) + DEFAULT_TIMEOUT;
         until(timeout, "the stalled connection is dropped", || {
             proper.read(1, 0, 8)?;
@@ -197,14 +197,14 @@ fn stops_reading(world: &World) -> Result<()> {
     world.net.inside(|| healthy(&mut target, 72, before + (32 << 10)))
 }
 
-/// How many sessions tgtadm shows.
+/// Returns the number of sessions that tgtadm shows.
 fn connections(target: &Target) -> Result<usize> {
     let output = target.admin_output(&["--mode", "conn", "--op", "show", "--tid", "1"])?;
     ensure!(output.ok(), "{}", output.text());
     Ok(output.stdout.lines().filter(|l| l.starts_with("Session: ")).count())
 }
 
-/// One initiator asks for much and takes its time. Both get on: what each does is its own.
+/// One initiator issues large reads slowly. Both initiators must make progress independently.
 fn slow(world: &World) -> Result<()> {
     let _target = world.target("slow", &[portal(TARGET)], 256 << 20, "")?;
     world.net.inside(|| {

@@ -1,4 +1,4 @@
-//! Nothing to do must cost nothing.
+//! Tests that an idle target uses no CPU and little memory.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::daemon::{IQN, World, cpu_ticks, resident_kib};
 use crate::net::{TARGET, portal};
 
 const IDLE: Duration = Duration::from_secs(3);
-/// A tick is 10 ms; one may fall on the edge.
+/// A tick is 10 ms. One is allowed, because it may fall on the edge of the interval.
 const TICKS_MAX: u64 = 1;
 
 /// Registers the cases.

@@ -1,4 +1,4 @@
-//! What a case did to its clusters, with what their nodes logged about it: told in the order of time, after each case.
+//! The timeline of a case: its actions merged with the nodes' log lines, printed after the case.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -10,7 +10,7 @@ use anyhow::Result;
 use super::Log;
 use super::log::{self, Line};
 
-/// Lines of logs with one of these beginnings are told.
+/// The prefixes of the log lines that the timeline includes.
 const TOLD: &[&str] = &[
     "[TOTEM] the link to",
     "[TOTEM] view ",
@@ -23,35 +23,35 @@ const TOLD: &[&str] = &[
     "the storage",
     "quorum",
 ];
-/// The same words of several nodes within this time are one line.
+/// Identical lines from several nodes within this interval are merged.
 const TOGETHER: Duration = Duration::from_millis(500);
-/// Longer lines are cut.
+/// Longer lines are truncated.
 const WIDTH: usize = 170;
 
-/// See the module.
+/// The actions and observations of a case, with their times.
 #[derive(Default)]
 pub struct Story(Mutex<Vec<Line>>);
 
-/// A line of the story that nodes wrote.
+/// A log line in the timeline, and the nodes that wrote it.
 struct Said {
     line: Line,
     by: Vec<String>,
 }
 
 impl Story {
-    /// The test did something now, or saw it.
+    /// Records an action or observation of the test at the current time.
     pub fn mark(&self, what: impl Into<String>) -> Duration {
         let at = log::now();
         self.mark_at(at, what.into());
         at
     }
 
-    /// The same at an earlier time.
+    /// Records an action or observation at an earlier time.
     pub fn mark_at(&self, at: Duration, text: String) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Line { at, text });
     }
 
-    /// Prints it, and begins a new one.
+    /// Prints the timeline and clears it.
     pub fn tell(&self, logs: &[Log]) -> Result<()> {
         let mut marks = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
         marks.sort_by_key(|m| m.at);
@@ -67,7 +67,7 @@ impl Story {
     }
 }
 
-/// One line for all who said the same at about the same time.
+/// Merges identical lines that nodes logged at about the same time.
 fn gather(mut lines: Vec<(Line, String)>) -> Vec<Said> {
     lines.sort_by_key(|(line, _)| line.at);
     let mut all: Vec<Said> = Vec::new();
@@ -85,7 +85,7 @@ fn gather(mut lines: Vec<(Line, String)>) -> Vec<Said> {
     all
 }
 
-/// Times of marks are those of the day; those of nodes' lines count from the mark before.
+/// Formats the timeline. Marks show the time of day, and log lines show the time since the preceding mark.
 fn text(marks: &[Line], said: &[Said]) -> String {
     let mut text = String::new();
     let mut said = said.iter().peekable();

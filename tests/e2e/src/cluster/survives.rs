@@ -1,4 +1,4 @@
-//! The target that survives its node: made by `plinth ha init`, under a load that verifies, with a reservation held.
+//! Failover tests of an HA target created by `plinth ha init`, under a verifying load and with a registered reservation key.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::FileExt;
@@ -17,21 +17,21 @@ use super::storage::{QUORUM, Storage};
 use crate::client::{Client, rw};
 use crate::daemon::Stopped;
 
-/// Tests run on busy machines.
+/// The token is long because tests run on busy hosts.
 const TOKEN: &str = "--token 1000";
-/// Data that the first node's disk has before, and where: the load leaves that place alone.
+/// Pre-existing data on the first node's disk, and its offset. The load does not write there.
 const KEPT: (&[u8], u64) = (b"what the disk had before", 45 << 20);
 /// The key of the reservation.
 const KEY: [u8; 8] = *b"reserved";
 const CHECK_CONDITION: u8 = 2;
-/// Before each accident: its stall is not the one of the last.
+/// The delay before each fault, which separates its stall from the previous one.
 const REST: Duration = Duration::from_millis(800);
-/// Each has its turn on the node that has the service then.
+/// Each fault hits the node that runs the service at that time.
 pub const ACCIDENTS: [&str; 4] = ["a move", "a move back", "power off", "SIGSTOP"];
 /// The faults of a second case.
 pub const MORE_ACCIDENTS: [&str; 4] = ["kill -9", "the link is cut", "SIGTERM", "kill -9 of the other node"];
 
-/// Four daemons, and the folder with their files and both disks.
+/// Starts four daemons, and returns them with the directory that holds their files and both disks.
 pub fn start<'w>(world: &'w World, name: &str) -> Result<(Pair<'w>, std::path::PathBuf)> {
     let dir = world.scratch.at().join(name);
     for id in [1, 2] {
@@ -41,7 +41,7 @@ pub fn start<'w>(world: &'w World, name: &str) -> Result<(Pair<'w>, std::path::P
     Ok((Pair::start(&world.star, &world.programs, &dir, [disk(&dir, 1), disk(&dir, 2)])?, dir))
 }
 
-/// A session of bare bytes at the service's address, without unit attentions.
+/// Opens a raw session to the service address and clears its unit attentions.
 fn session(world: &World) -> Result<Client> {
     let mut client =
         world.star.inside(INITIATOR, || Client::login(SocketAddr::from((ADDRESSES[0], 3260)), 7, IQN))?;
@@ -49,7 +49,7 @@ fn session(world: &World) -> Result<Client> {
     Ok(client)
 }
 
-/// What must not change: the identities of both units, and the full status of the reservation with its generation.
+/// Returns what must not change: the identities of both LUNs, and the full reservation status with its generation.
 fn identity(world: &World) -> Result<Vec<Vec<u8>>> {
     let mut client = session(world)?;
     let mut all = Vec::new();
@@ -60,13 +60,13 @@ fn identity(world: &World) -> Result<Vec<Vec<u8>>> {
     Ok(all)
 }
 
-/// Registers a key, without APTPL. A reservation would shut the load out.
+/// Registers a key without APTPL. It does not reserve, because a reservation would block the load.
 fn register(world: &World) -> Result<()> {
     let list = [&[0; 8][..], &KEY, &[0; 8]].concat();
     session(world)?.command(1, &[0x5f, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0)?.good().map(drop)
 }
 
-/// An init refuses to lose data, and a dry run changes nothing.
+/// Checks that `plinth ha init` refuses to destroy data, and that a dry run changes nothing.
 fn is_careful(pair: &Pair<'_>, dir: &Path, options: &str) -> Result<()> {
     for id in [1, 2] {
         std::fs::OpenOptions::new().write(true).open(disk(dir, id))?.write_all_at(KEPT.0, 4096)?;
@@ -91,7 +91,7 @@ fn is_careful(pair: &Pair<'_>, dir: &Path, options: &str) -> Result<()> {
     Ok(())
 }
 
-/// A node that stood still while the other one took over answers what waited for it with no error.
+/// A node that was paused during a takeover must not answer its pending commands with an error or with data.
 fn stands_still(world: &World, pair: &Pair<'_>, owner: u8) -> Result<()> {
     let mut client = session(world)?;
     let stopped = Stopped::new(pair.node(owner).pid()?)?;
@@ -133,7 +133,7 @@ fn strike(world: &World, pair: &mut Pair<'_>, accident: &str, owner: u8) -> Resu
             pair.node_mut(victim).launch()
         }
         "power off" => {
-            // It waits for nothing, and sends nothing: only the new node can tell it.
+            // This session sends nothing and awaits nothing, so only the new owner can reset it.
             let mut idle = session(world)?;
             std::thread::sleep(Duration::from_millis(300));
             pair.power_off(owner)?;
@@ -151,7 +151,7 @@ fn strike(world: &World, pair: &mut Pair<'_>, accident: &str, owner: u8) -> Resu
     }
 }
 
-/// Has the accidents happen under load, and prints the table of stalls.
+/// Injects the faults under load, and prints a table of the stalls.
 fn endure(world: &World, pair: &mut Pair<'_>, dir: &Path, accidents: &[&str]) -> Result<()> {
     let (_, device) = pair.log_in()?;
     register(world)?;
@@ -195,7 +195,7 @@ fn endure(world: &World, pair: &mut Pair<'_>, dir: &Path, accidents: &[&str]) ->
     same(dir, &written)
 }
 
-/// With a witness and two addresses.
+/// Tests the HA target with a witness and two addresses.
 pub fn with_witness(world: &World, accidents: &[&str]) -> Result<()> {
     let (mut pair, dir) = start(world, "survives")?;
     let options = format!("--address {}/24 --witness {} {TOKEN}", ADDRESSES[1], THIRD.address());
@@ -229,7 +229,7 @@ pub fn with_witness(world: &World, accidents: &[&str]) -> Result<()> {
 /// After such an update, a fence could remove the new key while its victim still writes with the old one.
 fn key_change_is_refused(pair: &Pair<'_>, dir: &Path) -> Result<()> {
     let text = std::fs::read_to_string(pair.node(1).root().join("etc/cluster/cluster.conf"))?;
-    // The first two are in the first node's method and in its <unfence>.
+    // The first two matches are in the first node's method and in its `<unfence>`.
     let text = text.replacen("<device name=\"third\"", "<device key=\"a1\" name=\"third\"", 2);
     let draft = dir.join("new.conf");
     std::fs::write(&draft, text.replace("config_version=\"", "config_version=\"10"))?;
@@ -238,7 +238,7 @@ fn key_change_is_refused(pair: &Pair<'_>, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// With a quorum disk, whose reservations fence.
+/// Tests the HA target with a quorum disk, and fencing by SCSI reservations on that disk.
 pub fn with_quorum_disk(world: &World) -> Result<()> {
     let _storage: Storage = world.storage("san")?;
     let (mut pair, dir) = start(world, "survives-disk")?;

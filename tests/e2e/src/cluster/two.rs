@@ -1,4 +1,4 @@
-//! Two nodes: none of them is a majority, and one of them has to go on.
+//! Tests of two-node clusters, in which neither node is a majority but one must continue.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub fn alone(world: &World) -> Result<()> {
     lose_each_other(cluster).context("with a witness")
 }
 
-/// The second one is dead, and the first one is stopped and started again.
+/// Restarts the first node while the second is dead.
 pub fn starts(world: &World) -> Result<()> {
     let more = "<cman two_node=\"1\" expected_votes=\"1\"/>".to_owned();
     let mut cluster = world.cluster("start", &Plan { more, join: 1, ..Plan::nodes(2) })?;
@@ -42,7 +42,7 @@ pub fn starts(world: &World) -> Result<()> {
     cluster.one_side(watch)
 }
 
-/// Which of the two went on alone, as soon as one did.
+/// Waits until one of the two nodes continues alone, and returns its ID.
 fn winner(cluster: &Cluster<'_>, since: Duration) -> Result<u8> {
     until(PATIENCE, "one of the two goes on", || {
         for member in &cluster.members {
@@ -62,7 +62,7 @@ fn lose_each_other(mut cluster: Cluster<'_>) -> Result<()> {
     let winner = winner(&cluster, since)?;
     let loser = 3 - winner;
     cluster.settles(&[winner])?;
-    // It is off, or it knows.
+    // The loser is either powered off or knows that it has no quorum.
     let is_off = !cluster.member_mut(loser).node.runs();
     ensure!(is_off || cluster.member(loser).run("clustat -Q")?.code == Some(1), "both go on");
     ensure!(cluster.member_mut(winner).node.runs(), "they shot each other");

@@ -1,4 +1,4 @@
-//! LUNs whose reservations are the cluster's: on one node after the other, and on two at once.
+//! Tests of LUNs with cluster-wide reservations, served by one node at a time or by two concurrently.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -25,9 +25,9 @@ const RESERVE: u8 = 1;
 const CLEAR: u8 = 3;
 const PREEMPT_AND_ABORT: u8 = 5;
 const REGISTER: u8 = 6;
-/// A block that [`Writers`] leave alone.
+/// A block that [`Writers`] do not use.
 const LBA: u32 = 64;
-/// COMPARE AND WRITE that succeed through each node.
+/// The number of successful COMPARE AND WRITE commands through each node.
 const SWAPS: u64 = 100;
 
 fn portal(id: u8) -> SocketAddr {
@@ -38,7 +38,7 @@ fn connect(cluster: &Cluster<'_>, id: u8, initiator: u32) -> Result<Client> {
     cluster.star.inside(INITIATOR, || Client::login(portal(id), initiator, IQN))
 }
 
-/// A session, once the node lets it in.
+/// Retries until the node accepts a login, and returns the session.
 fn login(cluster: &Cluster<'_>, id: u8, initiator: u32) -> Result<Client> {
     let client =
         until(PATIENCE, &format!("web{id} takes a login"), || Ok(connect(cluster, id, initiator).ok()));
@@ -64,7 +64,7 @@ fn delete_lun(member: &Member) -> Result<()> {
     tgtadm(member, &format!("--mode logicalunit --op delete --tid 1 --lun {LUN}"))
 }
 
-/// PERSISTENT RESERVE OUT without APTPL, of the type write exclusive, registrants only.
+/// Sends PERSISTENT RESERVE OUT without APTPL, with the type Write Exclusive - Registrants Only.
 fn reserve_out(client: &mut Client, action: u8, key: u64, action_key: u64) -> Result<()> {
     let data = [&key.to_be_bytes()[..], &action_key.to_be_bytes(), &[0; 8]].concat();
     client.command(LUN, &[0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], &data, 0)?.good().map(drop)
@@ -101,14 +101,14 @@ fn says(member: &Member, words: &str) -> Result<()> {
     said.with_context(|| format!("it says {last}\nits log:\n{}", tail(member.node.log(), 30)))
 }
 
-/// After `cman_tool expected` its vote comes back by a view of its own.
+/// Waits for the witness's vote, which returns in a separate view after `cman_tool expected`.
 fn counts_the_witness(member: &Member) -> Result<()> {
     until(PATIENCE, "the witness counts again", || {
         Ok(member.status()?.and_then(|status| status.cluster.quorum.device).map(drop))
     })
 }
 
-/// A crash right after GOOD, a node that stands still, and a power cut after which the wrong node comes first.
+/// Checks a crash right after GOOD, a paused node, and a power cut after which the outdated node starts first.
 pub fn travel(world: &World) -> Result<()> {
     let dir = world.scratch.at().join("units");
     for id in NODES {
@@ -141,7 +141,7 @@ pub fn travel(world: &World) -> Result<()> {
     let mut status = full_status(&mut one)?;
     reserve_out(&mut two, REGISTER, 0, 0xb2)?;
     cluster.kill(1)?;
-    // The generation, and the second key.
+    // Update the expected generation and second key.
     status[3] += 1;
     *status.iter_mut().find(|byte| **byte == 0xb1).context("the key is not in the status")? = 0xb2;
     cluster.settles(&[2])?;
@@ -159,7 +159,7 @@ pub fn travel(world: &World) -> Result<()> {
     delete_lun(cluster.member(2))?;
     cluster.kill(2)?;
     cluster.launch(1)?;
-    // By itself the cluster would not let it go on.
+    // Override quorum, because the cluster would not let web1 continue alone.
     until(PATIENCE, "web1 takes one vote for enough", || {
         Ok(cluster.member(1).run("cman_tool expected -e 1")?.ok().then_some(()))
     })?;
@@ -207,14 +207,14 @@ pub fn travel(world: &World) -> Result<()> {
     })
 }
 
-/// Ports and their states.
+/// Returns the target port groups and their ALUA states.
 fn groups(client: &mut Client) -> Result<Vec<(u16, u8)>> {
     client.settle(LUN)?;
     let data = client.command(LUN, &[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 0, 28, 0, 0], &[], 28)?.good()?;
     Ok(data[4..].chunks(12).map(|group| (u16::from_be_bytes([group[2], group[3]]), group[0])).collect())
 }
 
-/// Adds to a counter by COMPARE AND WRITE; gives how often the other node was first.
+/// Increments a counter with COMPARE AND WRITE. Returns how often the other node won the race.
 fn count(client: &mut Client) -> Result<u64> {
     let (mut done, mut missed) = (0, 0);
     let [a, b, c, d] = LBA.to_be_bytes();
@@ -240,7 +240,7 @@ fn reset(client: &mut Client) -> Result<()> {
     Ok(())
 }
 
-/// What one initiator does through one node holds for another one through the other.
+/// Checks that what one initiator does through one node applies to another initiator on the other node.
 fn across(one: &mut Client, two: &mut Client) -> Result<()> {
     ensure!(
         page(one, 0x80)? == page(two, 0x80)? && page(one, 0x83)? != page(two, 0x83)?,
@@ -281,7 +281,8 @@ fn across(one: &mut Client, two: &mut Client) -> Result<()> {
     reserve_out(two, CLEAR, 0xb1, 0)
 }
 
-/// Our initiator resets the unit after it has lost a path, and what that aborts is never answered: `work` then begins anew.
+/// Runs `work`, and restarts it after a LUN reset. Plinth's initiator resets the LUN when it loses a path, and aborted commands
+/// get no response.
 fn in_spite_of_resets(
     cluster: &Cluster<'_>,
     id: u8,
@@ -304,7 +305,7 @@ fn in_spite_of_resets(
     }
 }
 
-/// Each node is killed in turn, while our initiator writes over both paths.
+/// Kills each node in turn while Plinth's initiator writes over both paths.
 fn kills(world: &World, cluster: &mut Cluster<'_>, dir: &Path) -> Result<()> {
     let initiator =
         Node::start(&world.programs, &dir.join("initiator"), Some(&world.star.namespace(INITIATOR)))?;
@@ -350,7 +351,7 @@ fn kills(world: &World, cluster: &mut Cluster<'_>, dir: &Path) -> Result<()> {
     dual::same(dir, &written)
 }
 
-/// Both primaries of a replicated device serve one unit.
+/// Both primaries of a replicated device serve one LUN.
 pub fn shared(world: &World) -> Result<()> {
     let dir = world.scratch.at().join("shared");
     NODES.iter().try_for_each(|id| std::fs::create_dir_all(dir.join(format!("disk{id}"))))?;

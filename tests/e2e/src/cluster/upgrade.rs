@@ -1,4 +1,4 @@
-//! A cluster and its storage get new daemons machine by machine, while the other nodes write: as docs/operations/upgrades.md has it.
+//! Rolling upgrades of a cluster and its storage server while the other nodes write, following docs/operations/upgrades.md.
 
 use std::path::{Path, PathBuf};
 
@@ -14,19 +14,20 @@ use super::storage::{DATA, DATA_BYTES, LABEL, QUORUM, Storage};
 use crate::initiator::load::Load;
 
 const NODES: [u8; 3] = [1, 2, 3];
-/// Each node writes to so many MiB of the one LUN.
+/// The number of MiB of the shared LUN that each node writes to.
 const PART_MIB: u64 = 8;
-/// Of the load's writes.
+/// The size of the load's writes.
 const BLOCK_BYTES: usize = 16 << 10;
 
-/// A machine.
+/// A host to upgrade.
 #[derive(Clone, Copy)]
 enum Machine {
     Storage,
     Node(u8),
 }
 
-/// From this release to itself: also the master of the quorum disk goes unnoticed, and a file system that was left mounted loses nothing.
+/// A rolling restart with the same release. Even the restart of the quorum disk's master must go unnoticed, and a file system
+/// that was left mounted must lose nothing.
 pub fn restarts(world: &World) -> Result<()> {
     let (mut storage, mut cluster) = start(world, &world.programs, "restarts")?;
     let since = now();
@@ -52,7 +53,7 @@ fn left_mounted(world: &World, cluster: &mut Cluster<'_>, data: &Path) -> Result
     Ok(())
 }
 
-/// In both orders: the oldest node leads the others, and the storage judges them.
+/// Upgrades in both orders, because the oldest node leads the others and the storage server arbitrates between them.
 pub fn rolling(world: &World) -> Result<()> {
     use Machine::{Node, Storage};
     let old = release(world)?;
@@ -172,7 +173,8 @@ fn end(cluster: &Cluster<'_>, id: u8, load: Load) -> Result<()> {
     Ok(())
 }
 
-/// Waits until three quarters of each node's part are new in the file behind the LUN: by then fio has compared some of it.
+/// Waits until three quarters of each node's part have changed in the LUN's backing file. By then fio has verified some of the
+/// data.
 fn all_write(data: &Path, loads: &mut [Load]) -> Result<()> {
     let before = std::fs::read(data)?;
     until(PATIENCE, "each node writes", || {
@@ -188,7 +190,7 @@ fn all_write(data: &Path, loads: &mut [Load]) -> Result<()> {
     })
 }
 
-/// A node gives all the next cluster.conf.
+/// Distributes the next version of cluster.conf from node `id`.
 fn configure(cluster: &Cluster<'_>, id: u8, version: u32) -> Result<()> {
     let file = |member: &Member| member.node.root().join("etc/cluster/cluster.conf");
     let word = |version: u32| format!("config_version=\"{version}\"");

@@ -1,4 +1,4 @@
-//! The walk of a two-node cluster: a volume group on a device that both nodes have, changed from either side.
+//! The two-node tutorial scenario: a volume group on a replicated device, modified from either node.
 
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
@@ -19,12 +19,12 @@ use super::storage::Storage;
 use crate::daemon::Tmpfs;
 
 const NODES: [u8; 2] = [1, 2];
-/// Volumes that each node makes while the other one does the same.
+/// The number of volumes that each of the two nodes creates concurrently.
 const STORM: u32 = 6;
-/// A place in the extents that the volume gets.
+/// An offset within the extents that are added to the volume.
 const LAST: u64 = 11 << 20;
 
-/// Names of all LVs that a node sees, with an `a` behind those that are active there.
+/// Returns the names of all LVs that a node sees, with a trailing `a` for those that are active on it.
 fn volumes(member: &Member) -> Result<Vec<String>> {
     let said = member.ok("lvs --noheadings --separator : -o lv_name,lv_active vg0")?;
     let mut all: Vec<String> = said.lines().map(|line| line.trim().replace("active", "a")).collect();
@@ -40,7 +40,7 @@ fn both_see(cluster: &Cluster<'_>, expected: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Attaches the volume that both have.
+/// Attaches the shared volume.
 fn attach(member: &Member) -> Result<File> {
     let path = member.ok("plinth attach /dev/vg0/shared")?;
     let flags = (rustix::fs::OFlags::DIRECT | rustix::fs::OFlags::DSYNC).bits().cast_signed();
@@ -64,7 +64,7 @@ fn has(device: &File, at: u64, byte: u8) -> Result<()> {
     Ok(())
 }
 
-/// What one node writes, the other one reads: also in extents that the volume gets while both have it open.
+/// One node reads what the other writes, including in extents that are added while both have the volume open.
 fn extended(cluster: &Cluster<'_>) -> Result<()> {
     let (one, two) = (attach(cluster.member(1))?, attach(cluster.member(2))?);
     write(&one, 0, 1)?;
@@ -77,7 +77,7 @@ fn extended(cluster: &Cluster<'_>) -> Result<()> {
         devices.as_array().is_some_and(|all| all.iter().any(is_it)),
         "the other node has another size: {devices}"
     );
-    // The kernel hears of it a moment later.
+    // The kernel learns the new size slightly later.
     for mut device in [&one, &two] {
         until(PATIENCE, "the block device has grown", || {
             Ok((device.seek(SeekFrom::End(0))? == 12 << 20).then_some(()))
@@ -89,7 +89,7 @@ fn extended(cluster: &Cluster<'_>) -> Result<()> {
     cluster.members.iter().try_for_each(detach)
 }
 
-/// The command fails, and says that.
+/// Asserts that the command fails with a message containing `words`.
 pub fn is_refused(member: &Member, command: &str, words: &str) -> Result<()> {
     let refused = member.run(command)?;
     let text = refused.text();
@@ -97,7 +97,7 @@ pub fn is_refused(member: &Member, command: &str, words: &str) -> Result<()> {
     Ok(())
 }
 
-/// A volume that both have becomes one node's alone, and is nobody else's to remove then.
+/// Once a shared volume is active exclusively on one node, the other node cannot activate or remove it.
 fn rights(cluster: &Cluster<'_>) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     is_refused(one, "lvchange -aey vg0/shared", "in use on node 2")?;
@@ -130,7 +130,7 @@ fn rights(cluster: &Cluster<'_>) -> Result<()> {
     one.ok("lvchange -ay vg0/shared").map(drop)
 }
 
-/// A volume gets another name while a node has it attached: its block device stays.
+/// Renaming a volume that a node has attached preserves its block device.
 fn renamed(cluster: &Cluster<'_>) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     let before = one.ok("plinth attach /dev/vg0/shared")?;
@@ -142,7 +142,7 @@ fn renamed(cluster: &Cluster<'_>) -> Result<()> {
     two.ok("lvrename vg0 other shared").map(drop)
 }
 
-/// Both disks are the same, and neither node is primary.
+/// Brings the replica up with identical disks and both nodes secondary.
 fn pair(cluster: &Cluster<'_>) -> Result<()> {
     for member in &cluster.members {
         drbdadm(member, "-- --force create-md r0")?;
@@ -153,7 +153,7 @@ fn pair(cluster: &Cluster<'_>) -> Result<()> {
     both_say(cluster, "dstate", "UpToDate/UpToDate")
 }
 
-/// No filter: each node looks at the folder of its own disk, and at none of the machine that runs this.
+/// Configures no filter. Each node scans only the directory of its own disk, and none of the test host's devices.
 fn settings(dir: &Path) -> Result<()> {
     for id in NODES {
         let etc = dir.join(id.to_string()).join("root/etc/lvm");
@@ -164,7 +164,8 @@ fn settings(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The disks below have the PV's sectors, too. A primary has it once, and a secondary has nothing, and nothing to complain of.
+/// The backing disks also contain the PV's sectors. A primary must list the PV once, and a secondary must list nothing and not
+/// warn.
 fn only_primaries_have_it(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     for (member, expected) in [(one, "/dev/drbd0"), (two, "")] {
@@ -177,7 +178,7 @@ fn only_primaries_have_it(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     is_refused(two, "lvcreate -an -l1 vg0", "not found")
 }
 
-/// Commands that take free disks or name groups wait for the cluster's global lock, and a removed group leaves no lockspace.
+/// Commands that claim free disks or name groups wait for the cluster's global lock, and a removed group leaves no lockspace.
 fn global_lock(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     let (one, two) = (cluster.member(1), cluster.member(2));
     let release = dir.join("release-global-lock");
@@ -211,7 +212,7 @@ fn global_lock(cluster: &Cluster<'_>, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Both at once: none is lost, none is there twice. Gives their names.
+/// Creates volumes on both nodes concurrently, and checks that none is lost or duplicated. Returns their names.
 fn storms(cluster: &Cluster<'_>) -> Result<Vec<String>> {
     let names = |id: u8| (0..STORM).map(move |n| format!("v{id}{n}"));
     std::thread::scope(|scope| {
@@ -234,7 +235,7 @@ fn storms(cluster: &Cluster<'_>) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// The first node dies with the group's lock, while a command of the other one waits for it.
+/// Node 1 dies holding the volume group's lock while a command on node 2 waits for it.
 fn dies_with_the_lock(cluster: &mut Cluster<'_>, dir: &Path) -> Result<()> {
     let program = ["lock", "--lockspace", "clvmd", "V_vg0", "--", "sleep", "600"];
     let holder = cluster.member(1).node.plinth(&program)?.background(&dir.join("holder.log"))?;
@@ -266,7 +267,7 @@ fn both_come_to_see(cluster: &Cluster<'_>, expected: &[&str]) -> Result<()> {
         .with_context(|| format!("{:?}", cluster.members.iter().map(volumes).collect::<Vec<_>>()))
 }
 
-/// One is stopped and the other one works; then both machines start anew, and all is back without a command for volumes.
+/// One node works while the other is stopped. Then both hosts reboot, and the volumes return without any LVM command.
 fn stopped_and_rebooted(cluster: &mut Cluster<'_>) -> Result<()> {
     cluster.story.mark("web2 is stopped");
     cluster.member_mut(2).node.stop()?;
@@ -292,7 +293,8 @@ fn stopped_and_rebooted(cluster: &mut Cluster<'_>) -> Result<()> {
     detach(cluster.member(2))
 }
 
-/// A group that both nodes use: made, extended, changed by both at once, and by one after the other one died with its lock or was stopped.
+/// Tests a shared volume group: creation, extension, concurrent changes, and changes after the peer died holding its lock or was
+/// stopped.
 pub fn shared(world: &World) -> Result<()> {
     let dir = world.scratch.at().join("volumes");
     let mount = |id| Tmpfs::mount(&dir.join(format!("disk{id}")), DISK_MIB as u32 + 1);
@@ -318,7 +320,7 @@ pub fn shared(world: &World) -> Result<()> {
     both_come_to_see(&cluster, &["shared:a"])?;
     extended(&cluster)?;
 
-    // Alone on one node; the other one is told who has it.
+    // Activate exclusively on one node. The other node's error names the holder.
     one.ok("lvchange -an vg0/shared")?;
     one.ok("lvchange -aey vg0/shared")?;
     is_refused(two, "lvchange -aey vg0/shared", "in use on node 1")?;

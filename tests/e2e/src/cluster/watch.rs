@@ -1,4 +1,4 @@
-//! Asks every node all the time whether it is quorate, and judges what they said.
+//! Continuously polls every node for its quorum state, and checks the replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,27 +13,27 @@ use ha_node::api::{Cluster, Standing};
 
 use super::load;
 
-/// Between two questions to a node.
+/// The interval between two requests to a node.
 const PAUSE: Duration = Duration::from_millis(40);
-/// A node that did not answer for so long was not there, or could not run.
+/// A node that did not reply for this long is considered to have been down or unable to run.
 const GAP: Duration = Duration::from_millis(500);
 
-/// What a node said.
+/// One reply from a node.
 #[derive(Clone, Debug)]
 struct Word {
     node: u32,
-    /// When it was asked: what it says was so at some time after this.
+    /// When the request was sent. The reply describes a state at some later time.
     asked: Instant,
-    /// When it had answered.
+    /// When the reply arrived.
     at: Instant,
-    /// How long it had stood without a processor by then.
+    /// The node's total run-queue wait time at that point.
     stood: Duration,
     epoch: u64,
     quorate: bool,
     members: BTreeSet<u32>,
 }
 
-/// The questions; they end when this is dropped.
+/// The polling threads, which stop when this is dropped.
 pub struct Watch {
     over: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
@@ -62,14 +62,14 @@ fn ask(node: u32, root: &Root, over: &AtomicBool, tell: &mpsc::Sender<Word>) {
     }
 }
 
-/// Nothing where the daemon is gone.
+/// Returns the daemon's run-queue wait time, or zero if the daemon is gone.
 fn stood(root: &Root) -> Duration {
     let pid = std::fs::read_to_string(root.join("/run/plinth/plinthd.pid")).ok();
     pid.and_then(|pid| load::stood(pid.trim().parse().ok()?).ok()).unwrap_or_default()
 }
 
 impl Watch {
-    /// Begins to ask the nodes with these roots.
+    /// Starts polling the nodes with these root directories.
     pub fn begin(nodes: impl IntoIterator<Item = (u32, Root)>) -> Self {
         let over = Arc::new(AtomicBool::new(false));
         let (tell, words) = mpsc::channel();
@@ -81,8 +81,8 @@ impl Watch {
         Self { over, threads, words }
     }
 
-    /// Ends the questions, and demands that no node called itself quorate for longer than `limit` after others had gone on
-    /// without it. Gives the number of answers.
+    /// Stops polling, and asserts that no node claimed quorum for longer than `limit` after others had formed a view without it.
+    /// Returns the number of replies.
     pub fn judge(mut self, limit: Duration) -> Result<usize> {
         self.over.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
@@ -101,11 +101,11 @@ impl Drop for Watch {
     }
 }
 
-/// See [`Watch::judge`]. Words are in the order of time.
+/// Implements the check of [`Watch::judge`]. `words` must be sorted by time.
 fn check(words: &[Word], limit: Duration) -> Result<()> {
-    // The first word of each quorate view.
+    // The first reply of each quorate view.
     let mut views: Vec<&Word> = Vec::new();
-    // All words of each node since it was silent last.
+    // Each node's replies since its last gap.
     let mut run: BTreeMap<u32, Vec<&Word>> = BTreeMap::new();
     for word in words {
         let run = run.entry(word.node).or_default();
@@ -125,7 +125,7 @@ fn check(words: &[Word], limit: Duration) -> Result<()> {
         else {
             continue;
         };
-        // While the others had gone on and this one could run.
+        // Count only the time in which the others had a new view and this node could run.
         let Some(first) = run.iter().find(|w| w.at >= others.at) else { continue };
         let both = word.asked.saturating_duration_since(first.at);
         let stood = word.stood.saturating_sub(first.stood);
@@ -158,11 +158,11 @@ mod tests {
         words.sort_by_key(|w| w.at);
         assert!(check(&words, Duration::from_secs(1)).is_ok());
         assert!(check(&words, Duration::from_millis(700)).is_err());
-        // Who could not run has its time from when it can.
+        // For a node that could not run, the limit starts when it can run again.
         words.truncate(2);
         words.extend((50..54).map(|n| word(1, n * 100, 1, &[1, 2, 3])));
         assert!(check(&words, Duration::from_millis(700)).is_ok());
-        // So has who had no processor.
+        // Time spent waiting for a CPU does not count either.
         let mut slow = words.clone();
         slow.extend(
             (54..66).map(|n| Word { stood: Duration::from_secs(1), ..word(1, n * 100, 1, &[1, 2, 3]) }),

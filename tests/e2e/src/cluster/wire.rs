@@ -1,4 +1,4 @@
-//! Datagrams as they are on the wire: listened to at the switch, and sent with the address of somebody else.
+//! Raw datagrams: capturing them at the switch, and sending them with a forged source address.
 
 use std::cell::Cell;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -12,25 +12,26 @@ use rustix::net::{
     socket_with, sockopt,
 };
 
-/// Where nodes of a cluster listen.
+/// The port on which cluster nodes listen.
 pub const PORT: u16 = 5405;
-/// linux/if_ether.h: ETH_P_ALL, for packet(7) in the order of the network. Nothing else hears what a bridge passes on.
+/// ETH_P_ALL from linux/if_ether.h, in network byte order for packet(7). No other protocol sees the frames that a bridge
+/// forwards.
 const ALL_PACKETS: u32 = 0x0003_u16.to_be() as u32;
-/// Bytes of the IP header that we write, and of UDP's.
+/// The sizes of the generated IP header and of the UDP header.
 const HEADERS: (usize, usize) = (20, 8);
 const UDP: u8 = 17;
-/// Packets that are sent one after the other.
+/// The number of packets that are sent without a pause.
 const BURST: u32 = 64;
 
 fn protocol(number: u32) -> Option<Protocol> {
     std::num::NonZeroU32::new(number).map(|n| Protocol::from_raw(RawProtocol::from(n)))
 }
 
-/// Hears everything that passes the network namespace of the calling thread.
+/// Captures all traffic that passes through the calling thread's network namespace.
 pub struct Listener(OwnedFd);
 
 impl Listener {
-    /// From now on.
+    /// Starts capturing.
     pub fn open() -> Result<Self> {
         let (family, kind) = (AddressFamily::PACKET, SocketType::DGRAM);
         let socket = socket_with(family, kind, SocketFlags::CLOEXEC, protocol(ALL_PACKETS));
@@ -39,7 +40,7 @@ impl Listener {
         Ok(Self(socket))
     }
 
-    /// The cluster's datagrams, with their IP headers, of the next `time`; each may be there more than once.
+    /// Captures the cluster's datagrams with their IP headers for `time`. A datagram may appear more than once.
     pub fn hear(&self, time: Duration) -> Result<Vec<Vec<u8>>> {
         let end = Instant::now() + time;
         let (mut heard, mut buffer) = (Vec::new(), vec![0; 65_536]);
@@ -59,8 +60,8 @@ fn is_ours(packet: &[u8]) -> bool {
     packet.get(9) == Some(&UDP) && packet.get(head + 2..head + 4) == Some(&PORT.to_be_bytes()[..])
 }
 
-/// The same datagram with no sum of UDP's: it is not there yet where a virtual cable counts on the other end to write it, and
-/// holds for no changed one.
+/// Clears a datagram's UDP checksum. On a virtual link the checksum is offloaded and not filled in yet, and it would be wrong for
+/// a modified datagram.
 fn without_sum(packet: &[u8]) -> Vec<u8> {
     let (mut packet, sum) = (packet.to_vec(), usize::from(packet[0] & 15) * 4 + 6);
     if let Some(bytes) = packet.get_mut(sum..sum + 2) {
@@ -69,38 +70,38 @@ fn without_sum(packet: &[u8]) -> Vec<u8> {
     packet
 }
 
-/// Whom a packet is for.
+/// Returns a packet's destination address.
 pub fn receiver(packet: &[u8]) -> Option<Ipv4Addr> {
     packet.get(16..20).and_then(|b| <[u8; 4]>::try_from(b).ok()).map(Ipv4Addr::from)
 }
 
-/// A datagram between two nodes' ports, with its IP header. The kernel writes lengths and sums of the latter.
+/// Builds a datagram between two nodes' ports, with an IP header whose length and checksum the kernel fills in.
 pub fn datagram(from: Ipv4Addr, to: Ipv4Addr, payload: &[u8]) -> Vec<u8> {
     let mut packet = vec![0x45, 0, 0, 0, 0, 0, 0, 0, 64, UDP, 0, 0];
     packet.extend(from.octets());
     packet.extend(to.octets());
     let length = u16::try_from(HEADERS.1 + payload.len()).unwrap_or(u16::MAX);
-    // A sum of 0 is none.
+    // A checksum of 0 means no checksum.
     packet.extend([PORT, PORT, length, 0].iter().flat_map(|n| n.to_be_bytes()));
     packet.extend(payload);
     packet
 }
 
-/// Where the payload of a datagram of [`datagram`] begins.
+/// The offset of the payload in a packet built by [`datagram`].
 pub const PAYLOAD: usize = HEADERS.0 + HEADERS.1;
 
-/// Sends packets whose IP headers say what they like.
+/// Sends packets with arbitrary IP headers.
 pub struct Forger(OwnedFd, Cell<u32>);
 
 impl Forger {
-    /// In the network namespace of the calling thread.
+    /// Opens a raw socket in the calling thread's network namespace.
     pub fn open() -> Result<Self> {
-        // ip(7): IPPROTO_RAW; the header is ours.
+        // ip(7): with IPPROTO_RAW, the caller supplies the IP header.
         let socket = socket_with(AddressFamily::INET, SocketType::RAW, SocketFlags::CLOEXEC, protocol(255));
         Ok(Self(socket.context("a raw socket needs root")?, Cell::new(0)))
     }
 
-    /// Sends a packet to where its header says, no faster than a node can read.
+    /// Sends a packet to the destination in its header, no faster than a node can read.
     pub fn send(&self, packet: &[u8]) -> Result<()> {
         let to = SocketAddrV4::new(receiver(packet).context("no IP header")?, 0);
         self.1.set(self.1.get() + 1);
@@ -108,7 +109,7 @@ impl Forger {
             std::thread::sleep(Duration::from_millis(1));
         }
         match sendto(&self.0, packet, SendFlags::empty(), &to) {
-            // What finds no room is lost, as on any network.
+            // A packet that does not fit in the buffers is dropped, as on any network.
             Ok(_) | Err(Errno::NOBUFS | Errno::AGAIN) => Ok(()),
             Err(e) => Err(e).with_context(|| format!("{} bytes to {to}", packet.len())),
         }

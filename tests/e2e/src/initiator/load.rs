@@ -1,4 +1,4 @@
-//! fio as the judge of data, and what the kernel's log says of a device.
+//! Verifies data with fio, and reads a device's errors from the kernel log.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use interop::target::tail;
 use testkit::command::{Guard, Run};
 use testkit::wait::until;
 
-/// What fio may need beyond its time: it reads back everything at its end.
+/// The extra time that fio gets to read everything back at the end.
 const REST: Duration = Duration::from_secs(240);
 
 /// The run time of a load that the test ends.
@@ -25,27 +25,27 @@ pub struct Load {
 }
 
 impl Load {
-    /// On files in `dir`: one job with a deep queue around the page cache, one that syncs often. Runs until [`Load::end`].
+    /// Runs two jobs on files in `dir` until [`Load::end`]: one with a deep queue and direct I/O, and one that syncs often.
     pub fn on_files(dir: &Path) -> Result<Self> {
         let at = format!("--directory={}", dir.display());
         let synced = ["--name=synced", "--ioengine=psync", "--bs=4k", "--size=8m", "--fsync=16"];
         Self::start(&at, &[&DEEP[..], &["--size=48m"], &synced, &[JSON]].concat(), dir, ENDLESS_SECONDS)
     }
 
-    /// On the first 128 MiB of a device. Runs until [`Load::end`].
+    /// Runs on the first 128 MiB of a device until [`Load::end`].
     pub fn on_device(device: &Path, log_dir: &Path) -> Result<Self> {
         let at = format!("--filename={}", device.display());
         Self::start(&at, &[&DEEP[..], &["--size=128m", JSON]].concat(), log_dir, ENDLESS_SECONDS)
     }
 
-    /// On these MiB of a device.
+    /// Runs on the range `mib` of a device for `seconds`.
     pub fn on_part(device: &Path, mib: Range<u64>, log_dir: &Path, seconds: u64) -> Result<Self> {
         let at = format!("--filename={}", device.display());
         let (offset, size) = (format!("--offset={}m", mib.start), format!("--size={}m", mib.end - mib.start));
         Self::start(&at, &[&DEEP[..], &[&offset, &size]].concat(), log_dir, seconds)
     }
 
-    /// On these MiB of a device at a modest rate, until [`Load::end`].
+    /// Runs on the range `mib` of a device at a modest rate until [`Load::end`].
     pub fn steady(device: &Path, mib: Range<u64>, log_dir: &Path) -> Result<Self> {
         let at = format!("--filename={}", device.display());
         let (offset, size) = (format!("--offset={}m", mib.start), format!("--size={}m", mib.end - mib.start));
@@ -55,7 +55,7 @@ impl Load {
         Self::start(&at, &[&job[..], &more].concat(), log_dir, ENDLESS_SECONDS)
     }
 
-    /// Lets it run until it is at least `seconds` old, then calls [`Load::end`].
+    /// Lets the load run for at least `seconds` in total, then calls [`Load::end`].
     pub fn end_after(mut self, seconds: u64) -> Result<()> {
         let duration = Duration::from_secs(seconds);
         until(duration, "the load has run long enough", || {
@@ -64,7 +64,7 @@ impl Load {
         self.end().map(drop)
     }
 
-    /// Ends an endless one, and demands that no IO failed and nothing differed. Gives the time of its slowest request.
+    /// Stops an endless load, and asserts that no I/O or verification failed. Returns the latency of the slowest request.
     pub fn end(mut self) -> Result<Duration> {
         self.goes_on()?;
         Run::new("kill").args(["-INT", &self.fio.pid().to_string()]).success()?;
@@ -89,13 +89,13 @@ impl Load {
     }
 
     fn start(at: &str, jobs: &[&str], dir: &Path, seconds: u64) -> Result<Self> {
-        // Beside the folder: what is in it goes with the file system.
+        // Put the log next to the directory, whose contents disappear when its file system is unmounted.
         let log = dir.with_extension("fio.log");
         let common = [
             "--rw=randwrite",
             "--verify=crc32c",
             "--verify_backlog=256",
-            // While a write waits on a lost path, fio goes round, and would read a block that it is writing again.
+            // While a write is stuck on a failed path, fio wraps around and would otherwise read a block that it is rewriting.
             "--serialize_overlap=1",
             "--verify_fatal=1",
             "--verify_state_save=0",
@@ -112,18 +112,18 @@ impl Load {
         Ok(Self { fio, log, started: Instant::now() })
     }
 
-    /// Demands that it is still at it.
+    /// Asserts that fio is still running.
     pub fn goes_on(&mut self) -> Result<()> {
         ensure!(self.fio.runs(), "fio ended early:\n{}", tail(&self.log, 30));
         Ok(())
     }
 
-    /// Waits for its end, and demands that no IO failed and nothing differed.
+    /// Waits for fio to exit, and asserts that no I/O or verification failed.
     pub fn finish(mut self, seconds: u64) -> Result<()> {
         let (status, killed) = self.fio.wait(Duration::from_secs(seconds) + REST)?;
         ensure!(!killed, "fio did not end; its log:\n{}", tail(&self.log, 30));
         let text = std::fs::read_to_string(&self.log).context("fio's log")?;
-        // The first line of a failure is all that a summary has of it.
+        // Put the reason in the first line of the error, because the summary shows only that line.
         let telling = |l: &&str| ["verify", "error", "err=", "fio:"].iter().any(|word| l.contains(word));
         let why = text.lines().find(telling).unwrap_or("no reason");
         ensure!(status.success(), "fio ended with {status}, {why}:\n{}", tail(&self.log, 30));
@@ -134,19 +134,19 @@ impl Load {
     }
 }
 
-/// The kernel's log from a moment on: a ring that forgets its oldest lines.
+/// The kernel log from a given time on. The log is a ring buffer, so old lines may be lost.
 pub struct KernelLog {
     begin_s: f64,
 }
 
 impl KernelLog {
-    /// From now on.
+    /// Starts at the current end of the log.
     pub fn new() -> Result<Self> {
         let begin_s = lines()?.iter().map(|(at, _)| *at).fold(0.0, f64::max);
         Ok(Self { begin_s })
     }
 
-    /// Lines since then about errors of `device`.
+    /// Returns the lines since the start that report errors of `device`.
     pub fn errors(&self, device: &Path) -> Result<Vec<String>> {
         let name = device.file_name().and_then(|n| n.to_str()).context("a device's name")?;
         let of_device = |l: &str| l.contains(&format!("dev {name},")) || l.contains(&format!("({name})"));
@@ -156,7 +156,7 @@ impl KernelLog {
     }
 }
 
-/// `[ 1234.567890] text`.
+/// Parses the lines of dmesg, which have the form `[ 1234.567890] text`.
 fn lines() -> Result<Vec<(f64, String)>> {
     let log = Run::new("dmesg").success()?.stdout;
     let line = |l: &str| {

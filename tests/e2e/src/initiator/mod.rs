@@ -1,4 +1,4 @@
-//! Our initiator under the faults that a storage network has: the node daemon in one namespace, targets in another.
+//! Tests Plinth's initiator under storage network faults, with the node daemon in one namespace and the targets in another.
 
 pub mod load;
 pub mod stage;
@@ -21,14 +21,14 @@ use stage::{Mounted, check_file_system, comes_back, make_file_system, only, path
 use testkit::command::Run;
 
 const MIB: u64 = 1 << 20;
-/// The target's portal, as records have it.
+/// The target's portal, as written in node records.
 const PORTAL: &str = "10.77.0.1:3260";
 const SIDE_PORTAL: &str = "10.78.0.1:3260";
-/// Losses are noticed within seconds.
+/// NOP-Out settings that detect a lost connection within seconds.
 const PINGS: [(&str, &str); 2] =
     [("node.conn[0].timeo.noop_out_interval", "1"), ("node.conn[0].timeo.noop_out_timeout", "2")];
 const REPLACEMENT: &str = "node.session.timeo.replacement_timeout";
-/// How long a target is away when it is killed.
+/// How long a killed target stays down.
 const AWAY: Duration = Duration::from_secs(2);
 
 /// How hard the load is.
@@ -60,7 +60,7 @@ pub fn register(registry: &mut Registry<'_, '_>) {
     registry.add_on_two_hosts("e2e::initiator::uses_open_iscsi_records", taken_over);
 }
 
-/// Kills the target and starts it again, `kills` times, evenly over the load's time.
+/// Kills and restarts the target `kills` times, spread evenly over the load's duration.
 fn survives(world: &World, hardness: Hardness) -> Result<()> {
     let mut target = world.target("survives", &[portal(TARGET)], 512 * MIB, "")?;
     let node = world.node("survives")?;
@@ -83,7 +83,7 @@ fn survives(world: &World, hardness: Hardness) -> Result<()> {
     let errors = kernel.errors(&disk.device)?;
     ensure!(errors.is_empty(), "the kernel's log has errors of {}: {errors:#?}", disk.device.display());
     node.logout(IQN, PORTAL)?;
-    // What was synced is in the target's file, and the file system there is whole.
+    // The synced data is in the target's backing file, whose file system must be consistent.
     check_file_system(&world.scratch.join("survives/lun1.img"))
 }
 
@@ -94,7 +94,7 @@ fn gives_up(world: &World) -> Result<()> {
     let mut pattern = Pattern::new(1);
     pattern.write(&disk.device, 8)?;
     target.kill()?;
-    // Waits for the replacement time, then fails by itself.
+    // The read waits for the replacement timeout and then fails.
     ensure!(!readable(&disk.device, Duration::from_secs(40))?, "a disk without a target can be read");
     let again = Run::new("dd")
         .args([
@@ -216,7 +216,7 @@ fn stuck(world: &World) -> Result<()> {
     ];
     let disk = world.login(&node, PORTAL, &times)?;
     let stopped = Stopped::new(target.pid()?)?;
-    // What needs no answer of the target has one of ours; what needs it fails. `iscsiadm` here is bounded.
+    // Commands that need no response from the target must succeed, and the others must fail. `iscsiadm` runs with a timeout here.
     for args in [&["-m", "session", "-P", "3"][..], &["-m", "session", "--stats"], &["-m", "node", "-P", "1"]]
     {
         node.iscsiadm_ok(args)?;
@@ -244,14 +244,15 @@ fn stuck(world: &World) -> Result<()> {
     node.logout(IQN, PORTAL)
 }
 
-/// Writes a record where open-iscsi has it, with its permissions.
+/// Writes a record file with the directory permissions that open-iscsi uses.
 fn put(path: &Path, text: &str) -> Result<()> {
     let dir = path.parent().context("a folder")?;
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     std::fs::write(path, text).with_context(|| format!("writing {}", path.display()))
 }
 
-/// A database that open-iscsi 2.1.8 wrote, for a target with mutual CHAP: found, logged in at the start, and left as it is.
+/// A database written by open-iscsi 2.1.8 for a target with mutual CHAP must be found, used to log in at startup, and left
+/// unchanged.
 fn taken_over(world: &World) -> Result<()> {
     const THEIRS: &str = "iqn.2026-11.org.example:disks";
     let (record, found) = (include_str!("../../open-iscsi/node"), include_str!("../../open-iscsi/st_config"));

@@ -1,4 +1,4 @@
-//! A node in the initiators' namespace, with file systems on what it attached.
+//! A node in the initiator namespace, with file systems on its attached disks.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,12 +10,12 @@ use testkit::wait::until;
 
 use crate::daemon::{IQN, World};
 
-/// How long a disk may take to come, after a login or a start.
+/// The timeout for a disk to appear after a login or a daemon start.
 const DISK: Duration = Duration::from_secs(30);
 
 /// A mounted file system; unmounted when dropped.
 pub struct Mounted {
-    /// Where.
+    /// The mount point.
     pub at: PathBuf,
     mounted: bool,
 }
@@ -28,7 +28,7 @@ impl Mounted {
         Ok(Self { at: at.to_owned(), mounted: true })
     }
 
-    /// Unmounts it, and demands that this works.
+    /// Unmounts the file system, and returns an error if that fails.
     pub fn unmount(mut self) -> Result<()> {
         Run::new("umount").arg(&self.at).limit(Duration::from_secs(60)).success()?;
         self.mounted = false;
@@ -47,12 +47,12 @@ impl Drop for Mounted {
     }
 }
 
-/// Makes an ext4 file system.
+/// Creates an ext4 file system.
 pub fn make_file_system(device: &Path) -> Result<()> {
     Run::new("mkfs.ext4").args(["-q", "-F"]).arg(device).limit(Duration::from_secs(60)).success().map(drop)
 }
 
-/// Demands that e2fsck finds nothing.
+/// Asserts that e2fsck finds no errors.
 pub fn check_file_system(at: &Path) -> Result<()> {
     let check = Run::new("e2fsck").args(["-f", "-n"]).arg(at).limit(Duration::from_secs(120)).output()?;
     ensure!(check.ok(), "e2fsck -fn {}: exit code {:?}\n{}", at.display(), check.code, check.text());
@@ -60,21 +60,21 @@ pub fn check_file_system(at: &Path) -> Result<()> {
 }
 
 impl World {
-    /// A node, with its files in `name`.
+    /// Starts a node with its files in the directory `name`.
     pub fn node(&self, name: &str) -> Result<Node> {
         let dir = self.scratch.join(name).join("node");
         std::fs::create_dir_all(&dir)?;
         Node::start(&self.programs, &dir, Some(self.net.initiator.name()))
     }
 
-    /// Logs `node` in to the usual target at `portal`, and gives its only disk.
+    /// Logs `node` in to the default target at `portal`, and returns its only disk.
     pub fn login(&self, node: &Node, portal: &str, values: &[(&str, &str)]) -> Result<Attached> {
         node.record(IQN, portal, values)?;
         only(node.login(IQN, portal)?)
     }
 }
 
-/// The only block device of them, by whichever of its paths.
+/// Returns the one block device that all entries refer to, through any of its paths.
 pub fn only(mut disks: Vec<Attached>) -> Result<Attached> {
     match disks.pop() {
         Some(disk) if disks.iter().all(|d| d.device == disk.device) => Ok(disk),
@@ -82,7 +82,7 @@ pub fn only(mut disks: Vec<Attached>) -> Result<Attached> {
     }
 }
 
-/// Waits until the node has one disk that runs.
+/// Waits until the node has a disk in the state `running`.
 pub fn comes_back(node: &Node) -> Result<Attached> {
     until(DISK, "a disk that runs", || {
         let disks = node.attached()?;
@@ -90,7 +90,7 @@ pub fn comes_back(node: &Node) -> Result<Attached> {
     })
 }
 
-/// The paths of the only disk, by portal, with the state of each and the commands that it has done.
+/// Returns the portal, state and number of completed commands of each path of the only disk.
 pub fn paths(node: &Node) -> Result<Vec<(String, String, u64)>> {
     let shown = node.plinth(&["multipath", "--json"])?.success()?.stdout;
     let disks: serde_json::Value = serde_json::from_str(&shown).context("plinth multipath --json")?;

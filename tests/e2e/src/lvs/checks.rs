@@ -1,4 +1,4 @@
-//! Real servers that die, flap and are drained.
+//! Tests of real servers that die, flap and are drained.
 
 use std::time::Instant;
 
@@ -11,7 +11,7 @@ use super::rig::Rig;
 use super::rules::{Way, virtual_server};
 use super::{becomes, has, same, step};
 
-/// A busy machine makes no check fail: only a server does.
+/// Returns an HTTP health check with a long timeout, so that only a server failure fails it and a busy host does not.
 pub fn http_check(retries: u32) -> String {
     let url = "url {;path /ok;status_code 200;}";
     format!("HTTP_GET {{;{url};connect_port 80;connect_timeout 20;retry {retries};delay_before_retry 0.1;}}")
@@ -98,7 +98,7 @@ pub fn rhythm(rig: &mut Rig) -> Result<()> {
     rig.director(1).take("keepalived.conf", &(0..500).map(one).collect::<String>())?;
     let rounds = 20 * u64::from(rig.world.runs.min(5));
     becomes("enough checks", &true, || Ok(SERVERS.into_iter().all(|id| rig.state(id).checks >= rounds)))?;
-    // However slow the machine is, 500 services ask no more often than one.
+    // However slow the host is, 500 services must not check a server more often than one service would.
     let (made, most) = (rig.state(2).checks, began.elapsed().as_millis() as u64 / INTERVAL_MS + 2);
     ensure!(made <= most, "a server was checked {made} times in {most} intervals");
     same("lines that say that a server is down", &rig.director(1).said(&["is down"])?, &0)?;

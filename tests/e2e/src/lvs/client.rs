@@ -1,4 +1,4 @@
-//! A client's connection, made in the network of the calling thread.
+//! A client connection, opened in the calling thread's network namespace.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -12,7 +12,7 @@ use super::PATIENCE;
 use super::net::{Address, Family};
 use super::server::pattern;
 
-/// Of a service.
+/// The protocol of a virtual service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     Tcp,
@@ -21,19 +21,19 @@ pub enum Protocol {
 
 pub const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
 
-/// What a server says of a connection.
+/// What a server reports about a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Said {
     pub server: u8,
     pub peer: SocketAddr,
     pub own: SocketAddr,
-    /// By TCP's option 254.
+    /// The client address from TCP option 254.
     pub client: Option<SocketAddr>,
 }
 
-/// See the module. A datagram is sent once: none may be lost.
+/// A TCP connection or UDP flow. Datagrams are never retransmitted, so any loss fails the test.
 pub struct Flow {
-    /// Of UDP, too: it is only read and written.
+    /// Also holds UDP sockets, because the socket is only read and written.
     socket: TcpStream,
     pub protocol: Protocol,
     pub from: SocketAddr,
@@ -41,7 +41,7 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// From a port that the director has not seen lately: it would know the connection.
+    /// Opens a flow from a port that was not used recently, so that the director sees a new connection.
     pub fn open(protocol: Protocol, client: u16, to: SocketAddr) -> Result<Flow> {
         static OPENED: AtomicU16 = AtomicU16::new(0);
         let family = if to.is_ipv4() { Family::V4 } else { Family::V6 };
@@ -62,7 +62,7 @@ impl Flow {
         Ok(flow)
     }
 
-    /// A new one with its server's number.
+    /// Opens a flow and returns it with the number of its server.
     pub fn served(protocol: Protocol, client: u16, to: SocketAddr) -> Result<(Flow, u8)> {
         let flow = Flow::open(protocol, client, to)?;
         let server = flow.who()?.server;
@@ -80,7 +80,7 @@ impl Flow {
         self.told((&self.socket).write_all(bytes), "send")
     }
 
-    /// What the server says, and what follows that.
+    /// Reads the server's report line and the data that follows it.
     fn hear_with(&self, more: usize) -> Result<(Said, Vec<u8>)> {
         let mut buffer = vec![0; 256 + more];
         let length = self.told((&self.socket).read(&mut buffer), "wait for the answer")?;
@@ -105,7 +105,7 @@ impl Flow {
         self.hear()
     }
 
-    /// A datagram of that length comes back whole.
+    /// Asserts that a datagram of `bytes` bytes is echoed intact.
     pub fn echo(&self, bytes: usize) -> Result<Said> {
         let sent = pattern(bytes);
         self.send(&sent)?;
@@ -119,7 +119,7 @@ impl Flow {
         Ok(said)
     }
 
-    /// The next bytes of a download, after `before` of them.
+    /// Reads and verifies the next `bytes` bytes of a download, at offset `before`.
     pub fn take(&self, before: usize, bytes: usize) -> Result<()> {
         let mut got = vec![0; bytes];
         self.told((&self.socket).read_exact(&mut got), "download")?;
@@ -149,12 +149,12 @@ impl AsFd for Flow {
     }
 }
 
-/// The server that a new connection comes to; it is closed again.
+/// Opens and closes a connection, and returns the server that it reached.
 pub fn visit(protocol: Protocol, client: u16, to: SocketAddr) -> Result<u8> {
     Ok(Flow::served(protocol, client, to)?.1)
 }
 
-/// The same; none where the client is told that nobody is there.
+/// Like `visit`, but returns `None` if the connection is refused.
 pub fn knock(protocol: Protocol, client: u16, to: SocketAddr) -> Result<Option<u8>> {
     match visit(protocol, client, to) {
         Err(e) if e.downcast_ref::<io::Error>().is_some_and(|e| e.kind() == ErrorKind::ConnectionRefused) => {
@@ -164,7 +164,7 @@ pub fn knock(protocol: Protocol, client: u16, to: SocketAddr) -> Result<Option<u
     }
 }
 
-/// How many of so many new connections come to each server.
+/// Opens `count` connections and returns how many reached each server.
 pub fn spread(protocol: Protocol, count: u16, to: SocketAddr) -> Result<[u16; 4]> {
     let mut counts = [0; 4];
     for client in 1..=count {

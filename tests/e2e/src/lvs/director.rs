@@ -1,4 +1,4 @@
-//! A director, by its commands, its files, its log and its metrics.
+//! Access to a director's commands, files, log and metrics.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -15,7 +15,7 @@ use super::net::{Address, FAMILIES, SERVERS};
 use super::rig::METRICS_PORT;
 use super::{PATIENCE, becomes};
 
-/// See the module.
+/// A director's daemon and network namespace.
 pub struct Director {
     pub node: Node,
     pub namespace: String,
@@ -25,7 +25,7 @@ pub struct Director {
 pub struct Listing(pub String);
 
 impl Listing {
-    /// A column of a service's rows, the first after the address being 0, for each server that is listed.
+    /// Returns one column of a service's rows for each listed server. Column 0 is the first after the address.
     pub fn column(&self, protocol: Protocol, service: SocketAddr, column: usize) -> [Option<u64>; 4] {
         let head = [format!("{protocol:?}").to_uppercase(), service.to_string()];
         let lines = self.0.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
@@ -39,13 +39,13 @@ impl Listing {
     }
 }
 
-/// Of [`Listing::column`], where no option changes them.
+/// Column indexes for [`Listing::column`] in the default output format.
 pub const WEIGHT: usize = 1;
 pub const ACTIVE: usize = 2;
 pub const INACTIVE: usize = 3;
 
 impl Director {
-    /// A command, whatever it says.
+    /// Runs a command and returns its output whatever the exit code.
     pub fn run(&self, command: &str, input: &str) -> Result<Output> {
         let words: Vec<&str> = command.split_whitespace().collect();
         let run = match words[..] {
@@ -61,12 +61,12 @@ impl Director {
         Ok(output.stdout)
     }
 
-    /// A command that has to succeed; what it prints.
+    /// Runs a command that must succeed, and returns its stdout.
     pub fn ok(&self, command: &str) -> Result<String> {
         self.fed(command, "")
     }
 
-    /// Lines as `ipvsadm -S` prints them.
+    /// Loads rules in the format that `ipvsadm -S` prints.
     pub fn restore(&self, rules: &str) -> Result<()> {
         let output = self.run("ipvsadm -R", rules)?;
         ensure!(
@@ -82,19 +82,19 @@ impl Director {
         self.ok(&format!("ipvsadm -L -n {options}")).map(Listing)
     }
 
-    /// Waits until a TCP service lists its servers with these weights; none: not at all.
+    /// Waits until a TCP service lists its servers with these weights. `None` means that a server is not listed.
     pub fn weighs(&self, service: SocketAddr, weights: [Option<u64>; 4]) -> Result<()> {
         becomes(&format!("the weights of {service}"), &weights, || {
             Ok(self.list("")?.column(Protocol::Tcp, service, WEIGHT))
         })
     }
 
-    /// Whatever its exit code says of the services.
+    /// Returns the output of `plinth lvs status` whatever the exit code.
     pub fn status(&self) -> Result<String> {
         Ok(self.run("plinth lvs status", "")?.text())
     }
 
-    /// Writes a file in one step, and says where it is.
+    /// Writes a file atomically and returns its path.
     pub fn write(&self, name: &str, text: &str) -> Result<PathBuf> {
         let (new, path) = (self.node.root().join("etc/new"), self.node.root().join("etc").join(name));
         std::fs::write(&new, text)?;
@@ -102,12 +102,12 @@ impl Director {
         Ok(path)
     }
 
-    /// Writes a file, and has the director use it.
+    /// Writes a configuration file and makes the director use it.
     pub fn take(&self, name: &str, text: &str) -> Result<()> {
         self.ok(&format!("plinth lvs use {}", self.write(name, text)?.display())).map(drop)
     }
 
-    /// Changes such a file, and has it read again.
+    /// Rewrites a configuration file and makes the director reload it.
     pub fn reload(&self, name: &str, text: &str) -> Result<()> {
         self.write(name, text)?;
         self.ok("plinth lvs reload").map(drop)
@@ -117,12 +117,12 @@ impl Director {
         Ok(std::fs::read_to_string(self.node.log())?)
     }
 
-    /// How many lines of its log have all of `words`.
+    /// Counts the log lines that contain all of `words`.
     pub fn said(&self, words: &[&str]) -> Result<usize> {
         Ok(self.log()?.lines().filter(|line| words.iter().all(|word| line.contains(word))).count())
     }
 
-    /// Waits for such a line.
+    /// Waits for a log line that contains all of `words`.
     pub fn says(&self, words: &[&str]) -> Result<()> {
         becomes(&format!("a line of the log with {words:?}"), &true, || Ok(self.said(words)? > 0))
     }
@@ -152,7 +152,7 @@ impl Director {
             .with_context(|| format!("no {name} with {labels:?} in:\n{}", ours().join("\n")))
     }
 
-    /// The beginning of its status, and the end of its log.
+    /// Returns the head of the director's status and the tail of its log.
     pub fn account(&self) -> String {
         let status = self.status().unwrap_or_else(|error| format!("{error:#}"));
         format!("{}\n{}", status.lines().take(24).collect::<Vec<_>>().join("\n"), tail(self.node.log(), 12))

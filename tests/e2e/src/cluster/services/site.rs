@@ -22,7 +22,7 @@ use crate::cluster::rig::{Cluster, PATIENCE, Plan};
 
 const AGENT: &str = include_str!("agent.sh");
 const POWER: &str = include_str!("power.sh");
-/// Names for [`service`]: no two scripts may have the same file.
+/// The names for [`service`]: each has its own file, because no two script resources may share one.
 const SERVICES: [&str; 6] = ["web", "cold", "back", "a", "b", "c"];
 
 /// A cluster whose agents and power switch record their actions in a journal.

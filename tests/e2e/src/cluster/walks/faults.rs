@@ -1,6 +1,6 @@
-//! Faults of the four nodes behind their load balancer, one after the other in one cluster, each followed by the return of what it
-//! took. No program on a node that goes on may see an error, nothing that any node synced may be lost, and all has to come back
-//! without a command. Times, and requests that went to a lost node, are counted and not judged.
+//! Injects a series of faults into one four-node cluster behind a load balancer, undoing each before the next. No program on a
+//! surviving node may see an error, no synced data may be lost, and the cluster must recover without any command. Stall times and
+//! requests sent to a failed node are reported but not asserted.
 
 use anyhow::{Context, Result, ensure};
 use interop::star::{Host, STORAGE, between};
@@ -15,16 +15,16 @@ use crate::cluster::World;
 use crate::cluster::gfs2::at_once;
 use crate::cluster::rig::PATIENCE;
 
-/// Those of each run of the tests.
+/// The faults that are tested by default.
 pub const USUAL_FAULTS: &str = "power off: director,cable cut: other";
-/// What the walk does between its setup and its load balancer.
+/// The tutorial sections between the setup and the load balancer, which this test skips.
 const LEFT_OUT: [&str; 2] = ["Moving the service", "Failing one node after another"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Harm {
     Nothing,
     Killed,
-    /// As systemd does it.
+    /// Killed and restarted immediately, as systemd would do.
     KilledAndRestarted,
     PowerOff,
     Cable,
@@ -39,14 +39,14 @@ enum Harm {
 #[derive(Clone, Copy)]
 enum Whom {
     Nobody,
-    /// Which is not the master of the quorum disk.
+    /// The director, which is not the master of the quorum disk.
     Director,
     /// Neither the director nor the master of the quorum disk.
     Other,
     Master,
-    /// The director and another one.
+    /// The director and one other node.
     Half,
-    /// The master, three times.
+    /// The current master, three times in a row.
     AllButOne,
 }
 
@@ -118,7 +118,8 @@ impl Site<'_> {
         })
     }
 
-    /// The nodes `before` have a load, those that `stay` keep it, and in the end the cluster is those `after`.
+    /// Runs `act` with a load on the nodes `before`. The load must survive on those in `stay`, and `after` is the final
+    /// membership.
     fn under_load(
         &mut self,
         row: &str,
@@ -144,12 +145,12 @@ impl Site<'_> {
         self.table.add(row, &nodes, &client);
         let errors: Vec<_> = nodes.iter().flat_map(|node| &node.errors).collect();
         ensure!(errors.is_empty(), "{row}: {errors:#?}");
-        // What hangs on a lost node is ended by that node's own services, when it learns of its fence.
+        // Processes that hang on a failed node are terminated by that node's own services when it learns that it was fenced.
         lost.iter_mut().filter(|load| after.contains(&load.host)).try_for_each(|load| load.stop(machines))?;
         io::verify(machines, stay[0], before)
     }
 
-    /// Waits until exactly these serve, nobody is to be fenced, and the director gives clients to all of them.
+    /// Waits until exactly these nodes serve, no fencing is pending, and the director forwards to all of them.
     fn settles(&self, nodes: &[Host]) -> Result<()> {
         let shows = |host, line: &str, answer: &str| {
             typist::watch(&self.machines, host, line, &["...", answer, "..."].map(String::from)).map(drop)
@@ -166,14 +167,14 @@ impl Site<'_> {
         typist::watch(&self.machines, self.director(nodes[0])?, listed, &servers).map(drop)
     }
 
-    /// Where it runs, as soon as `asked` knows of a node.
+    /// Waits until `asked` reports the director as started, and returns the node that runs it.
     fn director(&self, asked: Host) -> Result<Host> {
         let answer = ["director web... started".to_owned()];
         let said = typist::watch(&self.machines, asked, "clustat | grep director", &answer)?;
         self.machines.called(said.split_whitespace().nth(1).unwrap_or_default())
     }
 
-    /// Of the quorum disk.
+    /// Returns the master of the quorum disk.
     fn master(&self, nodes: &[Host]) -> Result<Host> {
         let says =
             |&host: &Host| Ok((host, self.machines.shell(host, "plinth cluster status")?.output()?.stdout));
@@ -190,7 +191,7 @@ impl Site<'_> {
         let (mut director, master) = (self.director(nodes[0])?, self.master(nodes)?);
         let mut others: Vec<_> =
             nodes.iter().copied().filter(|host| ![director, master].contains(host)).collect();
-        // So that each row shows the loss of one of them.
+        // Separate the director from the master, so that each row shows the loss of only one role.
         if director == master && !matches!(whom, Whom::AllButOne) {
             director = others.remove(0);
             self.machines.ok(master, &format!("clusvcadm -r director -m {}", name(director)))?;
@@ -204,11 +205,11 @@ impl Site<'_> {
         })
     }
 
-    /// After all of it, the file system has no fault.
+    /// Asserts that the file system has no errors after all the faults.
     fn is_clean(&self) -> Result<()> {
         let (machines, first) = (&self.machines, self.machines.nodes[0]);
         machines.ok(first, "clusvcadm -d director && clusvcadm -d site")?;
-        // The volume begins behind the group's text.
+        // The volume starts after the volume group's metadata.
         machines.ok(STORAGE, "dd if=/srv/lun2.img of=/srv/www.img bs=64k skip=16 conv=sparse")?;
         let copy = machines.home(STORAGE).join("srv/www.img");
         let report = gfs2_check::check(&mut gfs2_kit::FileDisk::open(&copy, false)?)?;

@@ -1,5 +1,5 @@
-//! A client that asks the virtual address for the page at a steady rate, each time by a new connection, whatever became of the
-//! requests before. It repeats nothing.
+//! An HTTP client that requests the page from the virtual address at a fixed rate, on a new connection each time and regardless
+//! of earlier requests. It never retries.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -14,25 +14,25 @@ use interop::star::{STRANGER, Star};
 use crate::cluster::gfs2::comes;
 use crate::worker::Worker;
 
-/// As docs/start/cluster-tutorials.md has them.
+/// The address and page, as in docs/start/cluster-tutorials.md.
 const ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 79, 0, 80), 80);
 const PAGE: &str = "\r\n\r\nHello from GFS2\n";
 const PAUSE: Duration = Duration::from_millis(40);
-/// How long it waits for a connection, and for the answer.
+/// The timeouts for connecting and for the response.
 const CONNECT: Duration = Duration::from_secs(5);
 const ANSWER: Duration = Duration::from_secs(10);
-/// So many good answers in a row have come from all real servers.
+/// This many consecutive successes must have covered all real servers.
 const IN_A_ROW: u32 = 12;
 
-/// When the page was there, or what came in its place.
+/// The time at which the page arrived, or the error.
 type Outcome = Result<Instant, String>;
 
-/// What it has seen.
+/// The client's statistics.
 #[derive(Debug, Default)]
 pub struct Seen {
     pub requests: usize,
     pub errors: Vec<String>,
-    /// The longest time in which no page came.
+    /// The longest time without a successful response.
     pub stall: Duration,
 }
 
@@ -78,13 +78,13 @@ impl Client {
         Ok(Client { began: Instant::now(), in_a_row, worker })
     }
 
-    /// Waits until it is served, from now on.
+    /// Waits for a new series of consecutive successful responses.
     pub fn goes_on(&self) -> Result<()> {
         self.in_a_row.store(0, Ordering::Relaxed);
         comes("the client gets its pages", || Ok(self.in_a_row.load(Ordering::Relaxed) >= IN_A_ROW))
     }
 
-    /// Asks no more, and waits for what is under way.
+    /// Stops sending requests and waits for those in flight.
     pub fn end(mut self) -> Result<Seen> {
         let (all, ended) = (self.worker.finish()?, Instant::now());
         let (mut seen, mut times) =

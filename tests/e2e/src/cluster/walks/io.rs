@@ -1,7 +1,7 @@
-//! The load of one node on the GFS2: fio, which reads back what it wrote, and a ledger of files that were synced.
+//! One node's load on GFS2: a verifying fio, and a ledger of synced files.
 //!
-//! fio has a file of the node's own and a range of a file that all nodes write to; the ledger's files are all in one folder. So
-//! every node needs glocks that a lost one had.
+//! fio uses a file of the node's own and a range of a file that all nodes write to, and the ledger's files share one directory.
+//! Every node therefore needs glocks that a failed node held.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const FIO: &str = "fio --thread --eta=never --bs=4k --size=256k --fallocate=none
                    --verify_state_save=0";
 const STEADY: &str =
     "--time_based --runtime=1h --rate_iops=20 --verify_backlog=8 --fsync=4 --output-format=json";
-/// A line of its log says that this file is durable, and since when.
+/// The ledger script. Each line of its log names a file that is durable, and the time of its sync.
 const LEDGER: &str = r#"n=0; until [ -e /run/enough ]; do
     n=$((n + 1)); file=$(hostname)-$n
     echo $file > $file && sync $file . || exit 1
@@ -28,11 +28,11 @@ const LEDGER: &str = r#"n=0; until [ -e /run/enough ]; do
     sleep 0.2
 done"#;
 
-/// What a node's programs have seen.
+/// The errors and stalls that a node's programs have seen.
 #[derive(Debug, Default)]
 pub struct Seen {
     pub errors: Vec<String>,
-    /// The longest read, write or sync of fio, or the longest time from one file of the ledger to the next.
+    /// The longest read, write or sync of fio, or the longest interval between two ledger files.
     pub stall: Duration,
 }
 
@@ -58,7 +58,7 @@ pub fn prepare(machines: &Machines<'_>) -> Result<()> {
     machines.nodes.iter().try_for_each(|host| write(host).map(drop))
 }
 
-/// One node reads what all have written, also those that were lost in the middle of it.
+/// Verifies on one node the data of all `writers`, including those that failed while writing.
 pub fn verify(machines: &Machines<'_>, reader: Host, writers: &[Host]) -> Result<()> {
     let (mut synced, mut all) = (String::new(), String::new());
     for &host in writers {
@@ -103,14 +103,14 @@ impl Load {
         interop::target::tail(&self.home.join(log), 5)
     }
 
-    /// Waits until it has begun and synced a file from now on, or has failed.
+    /// Waits until the load has created and synced a new file, or has failed.
     pub fn goes_on(&mut self) -> Result<()> {
         let enough = ledger(&self.home)?.len() + 2;
         let what = format!("{} syncs files", name(self.host));
         comes(&what, || Ok(!self.ledger.runs() || ledger(&self.home)?.len() >= enough))
     }
 
-    /// Ends it on a node that was to go on.
+    /// Stops the load on a surviving node and returns its results.
     pub fn end(mut self, machines: &Machines<'_>) -> Result<Seen> {
         let (mut seen, who) = (Seen::default(), name(self.host));
         if !self.fio.runs() {
@@ -137,10 +137,10 @@ impl Load {
         Ok(seen)
     }
 
-    /// Ends what is left of it, whatever that has seen.
+    /// Stops what is left of the load, ignoring its errors.
     pub fn stop(&mut self, machines: &Machines<'_>) -> Result<()> {
         if self.fio.runs() {
-            // It may end by itself at this moment.
+            // fio may be exiting at this moment, so the kill may fail.
             machines.shell(self.host, "kill -INT $(cat /run/fio.pid)")?.output()?;
         }
         if self.ledger.runs() {

@@ -1,5 +1,5 @@
-//! Machines on which commands are typed as on real ones: each has its own processes, mounts, name and network, and the package's
-//! files at their places. What else a walk needs of a machine is in the folder `machine`.
+//! Simulated hosts that run commands like real ones. Each has its own processes, mounts, host name and network, and the package's
+//! files installed. The directory `machine` has the other files that a tutorial needs on a host.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,12 +18,12 @@ use crate::cluster::World;
 use crate::cluster::gfs2::at_once;
 use crate::cluster::rig::PATIENCE;
 
-/// A file of the repository.
+/// Returns the path of a file in the repository.
 pub fn source(path: &str) -> PathBuf {
     testkit::suite::repository().join(path)
 }
 
-/// What a walk calls it.
+/// Returns the host's name in the tutorials.
 pub fn name(host: Host) -> String {
     match host {
         STORAGE => "san1".into(),
@@ -33,12 +33,12 @@ pub fn name(host: Host) -> String {
 }
 
 struct Running {
-    /// Ends after the machine's last process.
+    /// Exits after the host's last process.
     outside: Guard,
     init: i32,
 }
 
-/// The nodes, the storage and a client. Dropped, they lose their power.
+/// The nodes, the storage server and a client. Dropping this powers them off.
 pub struct Machines<'a> {
     pub world: &'a World,
     pub nodes: Vec<Host>,
@@ -47,7 +47,7 @@ pub struct Machines<'a> {
 }
 
 impl<'a> Machines<'a> {
-    /// All of them run, with nothing configured.
+    /// Boots all hosts, unconfigured.
     pub fn start(world: &'a World, folder: &str, nodes: u8) -> Result<Self> {
         packages::require(&[("busybox", "busybox"), ("curl", "curl")])?;
         let (dir, nodes) = (world.scratch.at().join(folder), (1..=nodes).map(Host).collect());
@@ -59,7 +59,7 @@ impl<'a> Machines<'a> {
             mknodat(CWD, power.join(name(host) + ".button"), FileType::Fifo, Mode::RWXU, 0)?;
         }
         std::fs::write(power.join("hosts"), hosts)?;
-        // Where the logs of a storage are looked for.
+        // The log collector looks for the storage server's log here.
         std::os::unix::fs::symlink(
             machines.home(STORAGE).join("plinthd.log"),
             machines.dir.join("plinthd.log"),
@@ -77,7 +77,7 @@ impl<'a> Machines<'a> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The machine of that name.
+    /// Returns the host with the given name.
     pub fn called(&self, word: &str) -> Result<Host> {
         self.all()
             .into_iter()
@@ -85,7 +85,7 @@ impl<'a> Machines<'a> {
             .with_context(|| format!("no machine is called {word:?}"))
     }
 
-    /// Its /var/log, which is there while it is off, too.
+    /// Returns the host's /var/log, which also exists while the host is off.
     pub fn home(&self, host: Host) -> PathBuf {
         self.dir.join(host.0.to_string())
     }
@@ -94,18 +94,18 @@ impl<'a> Machines<'a> {
         Ok(self.running().get(&host).with_context(|| format!("{} is off", name(host)))?.init)
     }
 
-    /// A file of a machine that runs.
+    /// Returns the path of a file on a running host.
     pub fn file(&self, host: Host, path: &str) -> Result<PathBuf> {
         Ok(format!("/proc/{}/root{path}", self.init(host)?).into())
     }
 
-    /// Boots it, and starts the units that are enabled.
+    /// Boots a host and starts its enabled units.
     pub fn switch_on(&self, host: Host) -> Result<()> {
         self.boot(host)?;
         self.ok(host, "systemctl default").map(drop)
     }
 
-    /// Boots it, and starts nothing.
+    /// Boots a host without starting any units.
     pub fn boot(&self, host: Host) -> Result<()> {
         ensure!(!self.running().contains_key(&host), "{} is on", name(host));
         let (home, star) = (self.home(host), &self.world.star);
@@ -130,16 +130,16 @@ impl<'a> Machines<'a> {
         Ok(())
     }
 
-    /// Kills all of its processes, without waiting for them.
+    /// Kills all of a host's processes without waiting for them.
     pub fn kill(&self, host: Host) -> Result<()> {
         Ok(kill_process(Pid::from_raw(self.init(host)?).context("no process")?, Signal::KILL)?)
     }
 
-    /// It says nothing any more, from one moment to the next.
+    /// Powers a host off, so that it falls silent instantly.
     pub fn switch_off(&self, host: Host) -> Result<()> {
         self.world.star.cable(host, false)?;
         let Some(mut running) = self.running().remove(&host) else { return Ok(()) };
-        // A fence may have been first.
+        // A fence agent may have powered it off already.
         if running.outside.runs() {
             match kill_process(Pid::from_raw(running.init).context("no process")?, Signal::KILL) {
                 Ok(()) | Err(rustix::io::Errno::SRCH) => {}
@@ -150,13 +150,13 @@ impl<'a> Machines<'a> {
         Ok(())
     }
 
-    /// Its daemon is stopped, and then it is off.
+    /// Stops a host's daemon and then powers the host off.
     pub fn shut_down(&self, host: Host) -> Result<()> {
         self.ok(host, "systemctl stop plinthd")?;
         self.switch_off(host)
     }
 
-    /// A line for root's shell.
+    /// Builds a command that runs `line` in a root shell on the host.
     pub fn shell(&self, host: Host, line: &str) -> Result<Run> {
         let enter =
             ["--target", &self.init(host)?.to_string(), "--mount", "--uts", "--ipc", "--net", "--pid"];
@@ -164,7 +164,7 @@ impl<'a> Machines<'a> {
         Ok(run.arg(format!("exec 2>&1\n{line}")).limit(PATIENCE))
     }
 
-    /// The same, which has to succeed; what it prints.
+    /// Runs a shell line that must succeed on the host, and returns its output.
     pub fn ok(&self, host: Host, line: &str) -> Result<String> {
         let said = self.shell(host, line)?.output()?;
         ensure!(
@@ -178,7 +178,7 @@ impl<'a> Machines<'a> {
         Ok(said.stdout)
     }
 
-    /// The end of its daemon's log, for messages.
+    /// Returns the tail of the host's daemon log, for error messages.
     pub fn log(&self, host: Host) -> String {
         format!("\nthe log of {}:\n{}", name(host), tail(&self.home(host).join("plinthd.log"), 20))
     }

@@ -1,4 +1,5 @@
-//! The walks of docs/start/cluster-tutorials.md, typed as they stand there; and the four nodes of the second one under load, while faults happen.
+//! Runs the tutorials in docs/start/cluster-tutorials.md as written, and tests the second one's four nodes with faults under
+//! load.
 
 mod faults;
 mod http;

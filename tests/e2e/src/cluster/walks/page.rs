@@ -1,4 +1,4 @@
-//! Reads docs/start/cluster-tutorials.md: what is typed on which machines, and what they answer.
+//! Parses docs/start/cluster-tutorials.md into commands, their hosts and their expected output.
 
 use anyhow::{Context, Result, ensure};
 
@@ -6,13 +6,13 @@ use super::machines::source;
 
 const PAGE: &str = "docs/start/cluster-tutorials.md";
 
-/// A command of a block `console`, or a line in parentheses: something that happens to a machine.
+/// A command in a `console` block, or a line in parentheses that describes an event on a host.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Step {
-    /// Its line in the page, and the heading above it.
+    /// The step's line number in the page, and the heading above it.
     pub line: usize,
     pub section: String,
-    /// The prompt: `all`, or names with commas between them. Empty for what happens.
+    /// The prompt: `all`, or comma-separated host names. Empty for an event.
     pub on: String,
     pub typed: String,
     pub answer: Vec<String>,
@@ -59,7 +59,8 @@ fn steps(page: &str, title: &str) -> Result<Vec<Step>> {
     Ok(all)
 }
 
-/// Whether `said` is what the page shows. Blanks and empty lines do not count; `...` is any text within a line, and alone any lines.
+/// Whether `said` matches the page, ignoring spacing and empty lines. `...` matches any text within a line, or any lines if it
+/// stands alone.
 pub fn fits(answer: &[String], said: &str) -> bool {
     fn plain<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<String> {
         lines

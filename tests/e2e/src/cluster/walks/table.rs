@@ -1,4 +1,4 @@
-//! What clients saw of each fault, over all of its runs.
+//! A table of each fault's effect on clients, aggregated over its runs.
 
 use std::collections::BTreeMap;
 use std::fmt;

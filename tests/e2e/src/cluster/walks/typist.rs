@@ -1,4 +1,4 @@
-//! Does what the steps of a walk say, and compares the answers.
+//! Executes the steps of a tutorial and compares their output with the page.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use super::page::{Step, fits};
 use crate::cluster::gfs2::at_once;
 use crate::cluster::rig::PATIENCE;
 
-/// The page's token, in whose place `--token` comes.
+/// The token setting in the page, which `--token` replaces.
 const TOKEN: &str = "token=\"1000\"";
-/// Between two looks of `watch`.
+/// The polling interval of `watch`.
 const GLANCE: Duration = Duration::from_millis(150);
 
-/// All steps. A command that fails ends the walk; answers that differ are told together at its end.
+/// Runs all steps. A failing command aborts the tutorial, and output mismatches are reported together at the end.
 pub fn follow(machines: &Machines<'_>, steps: &[Step]) -> Result<()> {
     let mut wrong = String::new();
     for step in steps {
@@ -37,7 +37,7 @@ pub fn follow(machines: &Machines<'_>, steps: &[Step]) -> Result<()> {
     Ok(())
 }
 
-/// What each machine said.
+/// Runs a step and returns each host's output.
 fn take(machines: &Machines<'_>, step: &Step) -> Result<Vec<(Host, String)>> {
     let hosts = match (step.on.as_str(), step.typed.split_once(' ')) {
         ("", Some((who, "loses its power"))) => {
@@ -65,7 +65,7 @@ fn enter(machines: &Machines<'_>, host: Host, step: &Step) -> Result<String> {
     }
 }
 
-/// Repeats a command until that is its answer.
+/// Repeats a command until its output matches `answer`.
 pub fn watch(machines: &Machines<'_>, host: Host, line: &str, answer: &[String]) -> Result<String> {
     let mut said = String::new();
     let seen = until(PATIENCE, &format!("{}# {line}\n{}\n", name(host), answer.join("\n")), || {
@@ -80,7 +80,7 @@ pub fn watch(machines: &Machines<'_>, host: Host, line: &str, answer: &[String])
     Ok(said)
 }
 
-/// `scp -p MACHINE:FILE FILE`: the machines have no sshd.
+/// Emulates `scp -p MACHINE:FILE FILE`, because the hosts have no sshd.
 fn copy(machines: &Machines<'_>, host: Host, words: &str) -> Result<()> {
     let read = || {
         words.strip_prefix("-p ")?.split_once(' ').and_then(|(from, to)| Some((from.split_once(':')?, to)))
