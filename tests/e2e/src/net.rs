@@ -1,4 +1,4 @@
-//! Two network namespaces and two links between them, with addresses of their own; gone when dropped.
+//! Two network namespaces joined by two links with their own addresses, removed on drop.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -12,24 +12,24 @@ pub const TARGET_2: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 3));
 /// The target's IPv6 address.
 pub const TARGET_6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 1));
 
-/// The target's address on a network of its own.
+/// The target's address on the second link.
 pub const SIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 78, 0, 1));
 
-/// A portal at the usual port.
+/// Returns the portal at the default port.
 pub fn portal(address: IpAddr) -> SocketAddr {
     SocketAddr::new(address, 3260)
 }
 
 /// The two namespaces.
 pub struct Net {
-    /// The target's.
+    /// The target's namespace.
     pub target: Namespace,
-    /// The initiators'.
+    /// The initiators' namespace.
     pub initiator: Namespace,
 }
 
 impl Net {
-    /// Makes them; needs root.
+    /// Creates the namespaces. Requires root.
     pub fn make() -> Result<Self> {
         let (target, initiator) = (Namespace::new("target")?, Namespace::new("initiator")?);
         target.connect("veth0", &initiator, "veth0", "")?;
@@ -41,22 +41,22 @@ impl Net {
         Ok(Self { target, initiator })
     }
 
-    /// Cuts or mends the network of [`SIDE`]. What is sent into the cut is lost without a word.
+    /// Cuts or restores the link of [`SIDE`]. While it is cut, packets are dropped silently.
     pub fn side(&self, up: bool) -> Result<()> {
         self.target.set_link("veth1", up)
     }
 
-    /// Cuts or mends the link.
+    /// Cuts or restores the main link.
     pub fn link(&self, up: bool) -> Result<()> {
         self.initiator.set_link("veth0", up)?;
         if up {
-            // IPv6 addresses go with the link.
+            // Taking the link down removed its IPv6 address.
             self.initiator.add_addresses("veth0", &["fd77::2/64"])?;
         }
         Ok(())
     }
 
-    /// Runs `work` on a thread that lives in the initiators' namespace.
+    /// Runs `work` on a thread in the initiators' namespace.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         self.initiator.inside(work)
     }

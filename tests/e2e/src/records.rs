@@ -1,4 +1,4 @@
-//! An initiator's files, names and units as people have them.
+//! Tests of the initiator's files, names and LUNs in typical use.
 
 use anyhow::{Context, Result, ensure};
 use interop::node::Node;
@@ -16,7 +16,7 @@ pub fn register(registry: &mut Registry<'_, '_>) {
     registry.add_on_two_hosts("e2e::initiator::resets_lun_after_daemon_crash", killed);
 }
 
-/// Task management functions that the only session sent.
+/// Returns the number of task management functions that the only session has sent.
 fn functions(node: &Node) -> Result<u32> {
     let stats = node.iscsiadm_ok(&["-m", "session", "--stats"])?;
     let line = stats.lines().find_map(|l| l.trim().strip_prefix("tmfcmd_pdus: "));

@@ -1,4 +1,4 @@
-//! Replicated devices: two nodes with a disk each, one file system on both, and a link and daemons that go away.
+//! Tests of replicated devices: two nodes with one disk each and a file system on the device, under link and daemon failures.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::Registry;
 use crate::daemon::World;
 use crate::initiator::stage::{Mounted, check_file_system, make_file_system};
 
-/// How long both sides may take to have the same again.
+/// The timeout for both replicas to be in sync again.
 const SYNC: Duration = Duration::from_secs(60);
 const DISK_MIB: u64 = 96;
 
@@ -30,7 +30,7 @@ struct Side {
     disk: PathBuf,
 }
 
-/// Both.
+/// Starts both nodes.
 fn pair(world: &World, name: &str) -> Result<[Side; 2]> {
     let hosts = [("alice", &world.net.target, "10.77.0.1"), ("bob", &world.net.initiator, "10.77.0.2")];
     let mut sides = Vec::new();
@@ -49,7 +49,7 @@ fn pair(world: &World, name: &str) -> Result<[Side; 2]> {
             on.concat()
         );
         std::fs::write(root.join("etc/drbd.conf"), text)?;
-        // Its handlers have to know who it is, too.
+        // The daemon's handlers also need to know the host name.
         let around = vec!["env".to_owned(), format!("__DRBD_NODE__={host}")];
         let place = Place { namespace: Some(namespace.name().to_owned()), around };
         let node = Node::start_in(&world.programs, &dir, place)?;
@@ -63,7 +63,7 @@ impl Side {
         self.node.command("drbdadm").env("__DRBD_NODE__", self.name).args(line.split(' '))
     }
 
-    /// drbdadm, which has to succeed; what it prints.
+    /// Runs a drbdadm command that must succeed, and returns its stdout.
     fn ok(&self, line: &str) -> Result<String> {
         let said = self.adm(line).output()?;
         ensure!(said.ok(), "{}: drbdadm {line}: exit code {:?}: {}", self.name, said.code, said.text());
@@ -115,7 +115,7 @@ fn moves(world: &World) -> Result<()> {
     let mounted = Mounted::new(&device, &world.scratch.join("moves/mounted"))?;
     write(&mounted.at, "first", 1)?;
     alice.waits_for("peer-disk:UpToDate")?;
-    // The link goes, and comes back; then the peer's daemon dies.
+    // Cut and restore the link, then kill the peer's daemon.
     world.net.link(false)?;
     let cut = write(&mounted.at, "cut", 2);
     world.net.link(true)?;
@@ -129,7 +129,7 @@ fn moves(world: &World) -> Result<()> {
     mounted.unmount()?;
     alice.detach()?;
     alice.ok("secondary r0")?;
-    // The other node has all of it.
+    // The other node must have all the data.
     bob.ok("primary r0")?;
     let device = bob.attach()?;
     check_file_system(&device)?;
@@ -146,7 +146,7 @@ fn moves(world: &World) -> Result<()> {
     same(&alice, &bob)
 }
 
-/// Both disks have the same data, whatever their metadata say.
+/// Asserts that both disks hold the same data, ignoring their metadata.
 fn same(one: &Side, other: &Side) -> Result<()> {
     let data = |side: &Side| -> Result<Vec<u8>> {
         let mut all = std::fs::read(&side.disk)?;
@@ -175,7 +175,7 @@ fn split(world: &World) -> Result<()> {
     for side in [&alice, &bob] {
         side.ok("connect r0")?;
     }
-    // Nobody's data go by themselves.
+    // Neither node's data is discarded automatically.
     for side in [&alice, &bob] {
         let alone = || Ok((side.ok("cstate r0")? == "StandAlone\n").then_some(()));
         until(SYNC, &format!("{} stands alone", side.name), alone)?;

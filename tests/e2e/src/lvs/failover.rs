@@ -1,4 +1,4 @@
-//! The virtual address goes to the other director and back, under open connections of all four ways.
+//! Fails the virtual address over to the other director and back, with open connections in all four forwarding methods.
 
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -19,12 +19,12 @@ fn address(way: Way) -> SocketAddr {
     VIP.at(Family::V4, [53, 80, 443, 8080][way as usize])
 }
 
-/// Where a client stays with its server, and where the silence is measured.
+/// The persistent service, which is also used to measure the outage.
 fn names() -> SocketAddr {
     VIP.at(Family::V4, 53)
 }
 
-/// A `vrrp_instance` with all addresses that move.
+/// Returns a `vrrp_instance` with all floating addresses.
 pub fn instance(priority: u8, seconds: f32) -> String {
     let addresses =
         FLOATING.map(|(address, device)| format!("{}/24 dev {device};", address.ip(Family::V4))).concat();
@@ -35,7 +35,7 @@ pub fn instance(priority: u8, seconds: f32) -> String {
 }
 
 fn services() -> String {
-    // Full NAT comes from an address that moves, too.
+    // The source address of full NAT also floats.
     let group = format!("local_address_group moving {{\n{}\n}}\n", SOURCE.ip(Family::V4));
     let more = |way| if way == Way::FullNat { "laddr_group_name moving" } else { "" };
     let tcp = WAYS.map(|way| virtual_server(address(way), way, more(way), &SERVERS, "")).concat();
@@ -43,7 +43,7 @@ fn services() -> String {
 }
 
 pub fn by_vrrp(rig: &mut Rig) -> Result<()> {
-    // Beside other cases a director may stand for a while.
+    // Use a longer interval when other cases run in parallel, because a director may stall for a while.
     let seconds = if rig.world.runs > 1 { 0.2 } else { 0.4 };
     for (id, priority) in [(1, 150), (2, 100)] {
         rig.start()?;
@@ -54,7 +54,7 @@ pub fn by_vrrp(rig: &mut Rig) -> Result<()> {
     accidents(rig, &format!("VRRP each {seconds} s"))
 }
 
-/// A power switch: it ends the daemon, which is all that the cluster can know of.
+/// A power switch that only kills the daemon, which is all that the cluster can observe.
 const SWITCH: &str = r#"#!/bin/sh
 while IFS== read -r key value; do
     case $key in action) action=$value ;; port) root=$(dirname "$0")/$value/root ;; esac
@@ -73,7 +73,7 @@ pub fn cluster(rig: &mut Rig, services: &str) -> Result<()> {
     let node = |id| {
         let fence =
             format!("<fence><method name=\"one\"><device name=\"switch\" port=\"{id}\"/></method></fence>");
-        // The survivor has the lower id, and so fences without a delay.
+        // The survivor has the lower node ID, so it fences without delay.
         format!("<clusternode name=\"{}\" nodeid=\"{}\">{fence}</clusternode>\n", name(id), 3 - id)
     };
     let conf = format!(
@@ -105,7 +105,7 @@ pub fn by_cluster(rig: &mut Rig) -> Result<()> {
         format!("<primitive id=\"table\" agent=\"ocf:plinth:LVS\"/>\n{}", floating.collect::<String>());
     let first = Address::director(1).ip(Family::V4);
     let location = format!("<location rsc=\"director\" node=\"{first}\" score=\"1000\"/>");
-    // The agent starts only where there is a table.
+    // The agent starts only on a node that has a table.
     for id in [1, 2] {
         let folder = rig.dir.join(format!("{id}/root/etc/plinth/lvs"));
         std::fs::create_dir_all(&folder)?;
@@ -115,14 +115,15 @@ pub fn by_cluster(rig: &mut Rig) -> Result<()> {
     accidents(rig, "the cluster")
 }
 
-/// Waits until a director has the address, all know that, and the other one, if it lives, has not.
+/// Waits until director `id` has the address, no ARP entry points to the other director, and the other (if alive) has released
+/// it.
 fn leads(rig: &Rig, id: u8, other_lives: bool) -> Result<()> {
     becomes(&format!("director {id} has the address, and the other one"), &(true, false), || {
         Ok((rig.net.has_vip(id)?, rig.net.is_sent_to(3 - id)? || (other_lives && rig.net.has_vip(3 - id)?)))
     })
 }
 
-/// Waits until a director counts so many active connections of each service.
+/// Waits until a director counts `count` active connections for each service.
 fn knows(rig: &Rig, id: u8, services: &[SocketAddr], count: u16) -> Result<()> {
     becomes(&format!("active connections of director {id}"), &vec![u64::from(count); services.len()], || {
         let listing = rig.director(id).list("")?;
@@ -150,7 +151,7 @@ fn accidents(rig: &mut Rig, by: &str) -> Result<()> {
         leads(rig, id, other_lives)?;
         load.is_whole()?;
         write!(table, "\n       {what:<10} silent for {:>5} ms, 0 lost", probe.silence()?.as_millis())?;
-        // In another order than the scheduler would give them again.
+        // Reverse the order, so that rescheduling would assign different servers.
         let found = (1..=6).rev().map(|client| visit(Udp, client, names())).collect::<Result<Vec<_>>>()?;
         same("the servers of persistent clients", &found, &theirs)?;
         services.iter().try_for_each(|&to| same("new connections", &spread(Tcp, 4, to)?, &[1; 4]))
@@ -175,7 +176,7 @@ fn accidents(rig: &mut Rig, by: &str) -> Result<()> {
             after(rig, accident, 2, false)
         })?;
         step(format!("the return after {accident}"), || {
-            // The first director has never heard of these.
+            // Open connections that the first director has never seen.
             let later = services.iter().map(|&to| Flow::served(Tcp, 7, to)).collect::<Result<Vec<_>>>()?;
             if accident == "power off" {
                 rig.net.reboot(1)?;
@@ -192,7 +193,7 @@ fn accidents(rig: &mut Rig, by: &str) -> Result<()> {
     Ok(())
 }
 
-/// Nobody waits for a failover to learn that the backup has nothing.
+/// Blocked connection synchronization must be reported immediately, rather than discovered at failover.
 pub fn blocked(rig: &mut Rig) -> Result<()> {
     rig.alone()?;
     rig.start()?;

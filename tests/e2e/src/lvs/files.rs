@@ -1,4 +1,4 @@
-//! keepalived.conf and ldirectord.cf, while they change.
+//! Tests of changing keepalived.conf and ldirectord.cf at run time.
 
 use anyhow::{Result, ensure};
 
@@ -46,7 +46,7 @@ pub fn reloads(rig: &mut Rig) -> Result<()> {
         same("lines of VRRP in the log", &director.said(&["vrrp: "])?, &said)
     })?;
     step("a server leaves the file under 200 downloads", || {
-        // More than a client takes before it reads.
+        // More than a client buffers before it reads.
         const BYTES: usize = 300_000;
         let begin = |client| {
             let flow = Flow::open(Tcp, client, web)?;
@@ -117,7 +117,7 @@ pub fn hands(rig: &mut Rig) -> Result<()> {
     step("quiescent=yes", || director.weighs(web, [0, 1, 1, 1].map(Some)))
 }
 
-/// A file that cannot be read at the start, an edit without a reload, and keepalived's signals.
+/// Checks a file that is unreadable at startup, an edit without a reload, and keepalived's signals.
 pub fn unloaded(rig: &mut Rig) -> Result<()> {
     rig.alone()?;
     let [web, mail] = [80, 25].map(|port| VIP.at(Family::V4, port));

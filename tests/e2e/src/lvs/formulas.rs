@@ -1,4 +1,4 @@
-//! What ip_vs would choose. Nothing here is shared with the product.
+//! A reference model of the ip_vs schedulers. It shares no code with the product.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -17,26 +17,26 @@ pub struct Row {
 }
 
 impl Row {
-    /// 256 for each active connection, and 1 for each of all.
+    /// The ip_vs overhead: 256 for each active connection, plus 1 for each connection of either kind.
     fn overhead(&self) -> u64 {
         self.active * 257 + self.inactive
     }
 }
 
-/// A service with one virtual address, whose servers all have a weight.
+/// A service with one virtual address, whose servers all have a non-zero weight.
 pub struct Model {
     scheduler: &'static str,
-    /// The one that was added last is the first.
+    /// The servers, most recently added first.
     pub rows: Vec<Row>,
-    /// A cycle or a hash table, of places in `rows`.
+    /// A round-robin cycle or a hash table of indexes into `rows`.
     order: Vec<usize>,
     turn: usize,
-    /// Those that the virtual address is bound to, the latest first.
+    /// The servers that the virtual address is bound to, most recent first.
     near: Vec<usize>,
 }
 
 impl Model {
-    /// `rows`: in the order in which they are added.
+    /// Creates a model. `rows` are in the order in which the servers are added.
     pub fn new(scheduler: &'static str, mut rows: Vec<Row>) -> Model {
         rows.reverse();
         let (all, step) = (0..rows.len(), rows.iter().fold(0, |so_far, row| gcd(so_far, row.weight)));
@@ -48,7 +48,7 @@ impl Model {
                 let cycle: Vec<(u64, usize)> = bars
                     .flat_map(|bar| all.clone().filter(move |&at| weight(at) >= bar).map(move |at| (bar, at)))
                     .collect();
-                // The first server has put the bar at its lowest, and there it stays.
+                // Adding the first server sets the current weight to its minimum, and adding more servers leaves it there.
                 turn = cycle.iter().take_while(|(bar, _)| *bar > step).count();
                 cycle.into_iter().map(|(_, at)| at).collect()
             }
@@ -59,7 +59,7 @@ impl Model {
         Model { scheduler, rows, order, turn, near: Vec::new() }
     }
 
-    /// The server of a new connection.
+    /// Chooses the server for a new connection.
     pub fn choose(&mut self, client: IpAddr, to: IpAddr) -> Option<&mut Row> {
         let all = 0..self.rows.len();
         let by = |load: fn(&Row) -> u64| self.least(all.clone(), |row| (load(row), row.weight));
@@ -84,7 +84,7 @@ impl Model {
         self.rows.get_mut(at?)
     }
 
-    /// The first with the least fraction.
+    /// Returns the first server with the smallest fraction.
     fn least(
         &self,
         among: impl Iterator<Item = usize>,
@@ -96,7 +96,7 @@ impl Model {
         })
     }
 
-    /// lblc and lblcr.
+    /// Implements lblc and lblcr.
     fn nearby(&mut self) -> Option<usize> {
         let load = |row: &Row| (row.overhead(), row.weight);
         let somebody_idles = self.rows.iter().any(|row| row.active * 2 < row.weight);
@@ -126,12 +126,13 @@ pub fn folded(ip: IpAddr) -> u32 {
     }
 }
 
-/// One of the 256 of sh and dh.
+/// Returns the hash bucket, out of 256, that sh and dh use.
 pub fn bucket(key: u32) -> usize {
     (key.wrapping_mul(0x61c8_8647) >> 24) as usize
 }
 
-/// In turns, each server takes the next free places of its own permutation. For weights below 64 steps.
+/// Builds the Maglev table: the servers take turns claiming the next free slots of their permutations. Valid for weights below 64
+/// steps.
 fn maglev(rows: &[Row], step: u64) -> Vec<usize> {
     let permutation = |row: &Row| {
         let key = folded(row.address.ip()).wrapping_add(row.address.port().into());
@@ -151,7 +152,7 @@ fn maglev(rows: &[Row], step: u64) -> Vec<usize> {
     table.into_iter().flatten().collect()
 }
 
-/// The lower half of SipHash-1-3 of four bytes, with `key` as both halves of its key.
+/// Returns the lower half of SipHash-1-3 of four bytes, with `key` as both halves of the key.
 fn siphash(key: u64, value: u32) -> usize {
     let mut v =
         [b"somepseu", b"dorandom", b"lygenera", b"tedbytes"].map(|text| u64::from_be_bytes(*text) ^ key);

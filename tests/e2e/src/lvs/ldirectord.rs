@@ -1,4 +1,4 @@
-//! Debian's ldirectord, which knows nothing but our ipvsadm.
+//! Tests Debian's ldirectord, which controls the director only through Plinth's ipvsadm.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use super::net::{Family, VIP};
 use super::rig::Rig;
 use super::{becomes, same, step};
 
-/// It looks for ipvsadm in one place, and has its number in another: mounts that only it has.
+/// A wrapper that gives ldirectord private mounts, because its paths for ipvsadm and for its PID file are fixed.
 const AROUND: &str = "mount -t tmpfs tmpfs /run && mount --bind \"$0\" /usr/sbin && exec perl \"$@\"";
 const PROGRAM: &str = "usr/sbin/ldirectord";
 
@@ -24,7 +24,7 @@ fn modules(root: &Path) -> Result<OsString> {
     Ok(std::env::join_paths(compiled.chain([root.join("usr/share/perl5")]))?)
 }
 
-/// Downloads and unpacks it, and returns its root directory.
+/// Downloads and unpacks ldirectord, and returns the root directory of the package.
 fn unpacked() -> Result<PathBuf> {
     packages::require(&[("perl", "prove"), ("netbase", "/etc/services")])?;
     packages::unpacked(&["ldirectord"], |root| {

@@ -1,4 +1,4 @@
-//! Connections that stay open and are used all the time, and a client that notes when the virtual address is silent.
+//! Long-lived connections in constant use, and a probe that measures outages of the virtual address.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex};
@@ -13,7 +13,7 @@ use super::net::Address;
 use super::rules::family;
 use crate::worker::Worker;
 
-/// Connections that ask at a time.
+/// The number of connections that send a request at the same time.
 const BATCH: usize = 50;
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -23,7 +23,7 @@ struct Tally {
     lost: Vec<String>,
 }
 
-/// TCP connections, each of which asks its server who it is, again and again.
+/// TCP connections that each repeatedly ask their server to identify itself.
 pub struct Load {
     count: usize,
     tally: Arc<Mutex<Tally>>,
@@ -31,7 +31,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// `count` of them to each service.
+    /// Opens `count` connections to each service.
     pub fn start(services: &[SocketAddr], count: u16) -> Result<Load> {
         let open = |(client, &to): (u16, &SocketAddr)| {
             let flow = Flow::open(Protocol::Tcp, client, to)?;
@@ -42,7 +42,7 @@ impl Load {
             (all.map(open).collect::<Result<Vec<_>>>()?, Arc::new(Mutex::new(Tally::default())));
         let (shared, count, mut at) = (tally.clone(), flows.len(), 0);
         let worker = Worker::start(flows, move |flows| {
-            // One that is lost takes all patience, and the case has failed anyway.
+            // Stop after the first lost connection, because each costs a full timeout and the case has already failed.
             if lock(&shared).lost.is_empty() {
                 let batch = &flows[at..flows.len().min(at + BATCH)];
                 let asked = batch.iter().try_for_each(|(flow, _)| flow.send(b"who\n"));
@@ -59,10 +59,10 @@ impl Load {
         Ok(Load { count, tally, _worker: worker })
     }
 
-    /// Waits until each of them has been answered by its own server from now on; demands that none was ever lost.
+    /// Waits until each connection has had a new response from its own server, and asserts that none was ever lost.
     pub fn is_whole(&self) -> Result<()> {
         let enough = lock(&self.tally).answers + self.count + BATCH;
-        // Each answer has its own limit.
+        // Each response has its own timeout, so wait longer than that.
         testkit::wait::until(2 * super::PATIENCE, "all connections are answered", || {
             let tally = lock(&self.tally);
             ensure!(tally.lost.is_empty(), "a connection is lost: {}", tally.lost.concat());
@@ -77,7 +77,7 @@ struct Heard {
     answers: u64,
 }
 
-/// Sends a datagram each few milliseconds.
+/// Sends a datagram every few milliseconds.
 pub struct Probe {
     heard: Arc<Mutex<Heard>>,
     _worker: Worker<UdpSocket>,
@@ -102,7 +102,7 @@ impl Probe {
         Ok(Probe { heard, _worker: worker })
     }
 
-    /// Waits until it is answered; the longest silence since this was asked.
+    /// Waits for responses, and returns the longest silence since the previous call.
     pub fn silence(&self) -> Result<Duration> {
         let enough = lock(&self.heard).answers + 5;
         becomes("the virtual address answers", &true, || Ok(lock(&self.heard).answers >= enough))?;

@@ -1,4 +1,4 @@
-//! Directors on machines that are not so simple, or that change.
+//! Tests of directors on hosts whose network configuration is complex or changes.
 
 use anyhow::{Result, ensure};
 
@@ -11,7 +11,7 @@ use super::rules::{EVEN, WAYS, Way, service};
 use super::{becomes, has, same, step};
 
 const DIRECTOR: Host = Host::Director(1);
-/// What a careful admin has: of all that comes to the machine, little is let in.
+/// A typical restrictive firewall that drops most incoming traffic.
 const FIREWALL: &str = "table inet filter {
     chain input {
         type filter hook input priority 0; policy drop;
@@ -60,10 +60,10 @@ pub fn changes(rig: &mut Rig) -> Result<()> {
     })
 }
 
-/// A program on the director asks for the service, as a monitor does.
+/// A program on the director connects to the virtual service, as a monitor would.
 pub fn own_clients(rig: &mut Rig) -> Result<()> {
     rig.alone()?;
-    // Servers answer from an address that the director has, too: ip_vs needs the same.
+    // Servers reply from an address that the director also has. ip_vs needs the same setting.
     rig.net.sysctl(DIRECTOR, "ipv4/conf/all/accept_local=1")?;
     for (family, way) in FAMILIES.into_iter().flat_map(|family| WAYS.map(|way| (family, way))) {
         let (from, to) = (Address::director(1).at(family, 0), Address::pool(way as u8 + 1).at(family, 80));
@@ -80,7 +80,7 @@ pub fn own_clients(rig: &mut Rig) -> Result<()> {
     Ok(())
 }
 
-/// No connection is given up for a new one, and room is made while they go on.
+/// A full table must not evict existing connections, and can be enlarged while they continue.
 pub fn full(rig: &mut Rig) -> Result<()> {
     rig.alone()?;
     let (director, web) = (rig.director(1), Address::pool(1).at(Family::V4, 80));

@@ -37,7 +37,7 @@ use crate::cluster::ClusterOptions;
 use crate::daemon::Tmpfs;
 use rig::{Path, Rig};
 
-/// How long anything may take that has to happen. Nothing is measured by it.
+/// The timeout for anything that must eventually happen. It is not a performance limit.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The programs, files and options of one case.
@@ -110,26 +110,26 @@ fn run(scratch: &std::path::Path, options: &ClusterOptions, path: Path, body: Bo
     done.and(rig.keep_logs())
 }
 
-/// Demands that something is as it should be.
+/// Asserts that `found` equals `right`.
 fn same<T: PartialEq + Debug>(what: &str, found: &T, right: &T) -> Result<()> {
     ensure!(found == right, "{what}: {found:?}, and not {right:?}");
     Ok(())
 }
 
-/// Waits until it is.
+/// Waits until `look` returns `right`.
 fn becomes<T: PartialEq + Debug>(what: &str, right: &T, mut look: impl FnMut() -> Result<T>) -> Result<()> {
     let mut last = None;
     let waited = until(PATIENCE, what, || Ok((*last.insert(look()?) == *right).then_some(())));
     waited.with_context(|| format!("expected {right:?}, last saw {last:?}"))
 }
 
-/// Demands that a text has all of `words`.
+/// Asserts that `text` contains all of `words`.
 fn has(text: &str, words: &[&str]) -> Result<()> {
     let lacking = words.iter().find(|word| !text.contains(**word));
     lacking.map_or(Ok(()), |word| Err(anyhow!("no {word:?} in:\n{text}")))
 }
 
-/// A part of a case, which its error names.
+/// Runs part of a case, and adds its name to any error.
 fn step<T>(what: impl std::fmt::Display, work: impl FnOnce() -> Result<T>) -> Result<T> {
     work().with_context(|| what.to_string())
 }

@@ -1,4 +1,4 @@
-//! The network of a case, in namespaces of its own; gone when dropped.
+//! The network of a case, in private namespaces that are removed on drop.
 //!
 //! ```text
 //!   clients ── router ─┬─ front ─┬─ director 1 ─┬─ back ─┬─ real servers 1 to 4
@@ -6,7 +6,7 @@
 //!                      └─────────────────────────────────┘  for what the servers send from a virtual address
 //! ```
 //!
-//! Each `10.N.0.H` has its `fd00:N::H`. The router's namespace has the two switches, too.
+//! Each address `10.N.0.H` has the IPv6 counterpart `fd00:N::H`. The router's namespace also contains the two switches.
 
 use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -15,7 +15,7 @@ use anyhow::{Context, Result};
 use testkit::command::Run;
 use testkit::netns::Namespace;
 
-/// Of addresses.
+/// An address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Family {
     V4,
@@ -24,7 +24,7 @@ pub enum Family {
 
 pub const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
-/// A host of a network, in both families.
+/// A host address in one of the networks, for both address families.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Address(u8, u16);
 
@@ -32,18 +32,18 @@ const FRONT: u8 = 1;
 const BACK: u8 = 2;
 /// The virtual address.
 pub const VIP: Address = Address(FRONT, 100);
-/// One that is in the servers' own network: a director with one arm.
+/// A virtual address in the servers' own network, for a one-armed director.
 pub const NEAR_VIP: Address = Address(BACK, 100);
-/// The servers' default gateway, which goes with the virtual address.
+/// The servers' default gateway, which moves with the virtual address.
 pub const GATEWAY: Address = Address(BACK, 1);
-/// A source for full NAT that goes with it, too.
+/// A source address for full NAT, which also moves with the virtual address.
 pub const SOURCE: Address = Address(BACK, 2);
-/// All that the director in charge has, with the interface.
+/// The addresses of the active director, with their interfaces.
 pub const FLOATING: [(Address, &str); 3] = [(VIP, "eth0"), (GATEWAY, "eth1"), (SOURCE, "eth1")];
 pub const SERVERS: [u8; 4] = [1, 2, 3, 4];
 
 impl Address {
-    /// Director 1 or 2, as the servers see it.
+    /// The address of director 1 or 2 on the servers' network.
     pub fn director(id: u8) -> Address {
         Address(BACK, 10 + u16::from(id))
     }
@@ -52,7 +52,7 @@ impl Address {
         Address(BACK, 20 + u16::from(id))
     }
 
-    /// One of 254 more virtual addresses, which the router sends to [`VIP`].
+    /// One of 254 additional virtual addresses, which the router routes to [`VIP`].
     pub fn pool(n: u8) -> Address {
         Address(3, n.into())
     }
@@ -62,7 +62,7 @@ impl Address {
     }
 
     pub fn ip(self, family: Family) -> IpAddr {
-        // So that it reads as in IPv4.
+        // Encode decimal digits as hex, so that the IPv6 address reads like the IPv4 address.
         let digits = |n: u8| u16::from(n / 100) << 8 | u16::from(n / 10 % 10) << 4 | u16::from(n % 10);
         let [high, low] = self.1.to_be_bytes();
         match family {
@@ -75,20 +75,20 @@ impl Address {
         SocketAddr::new(self.ip(family), port)
     }
 
-    /// Lines for `ip -batch` that put it on a device.
+    /// Returns `ip -batch` lines that add the address to a device.
     pub fn on(self, device: &str) -> String {
         let (v4, v6) = (self.ip(Family::V4), self.ip(Family::V6));
         let (bits4, bits6) = if device == "lo" { (32, 128) } else { (24, 64) };
         format!("addr add {v4}/{bits4} dev {device}\naddr add {v6}/{bits6} dev {device} nodad\n")
     }
 
-    /// Lines that make it the default gateway.
+    /// Returns `ip -batch` lines that make the address the default gateway.
     fn gateway(self, more: &str) -> String {
         FAMILIES.map(|family| format!("route add default via {} {more}\n", self.ip(family))).concat()
     }
 }
 
-/// A machine.
+/// A host in the test network.
 #[derive(Clone, Copy, Debug)]
 pub enum Host {
     Clients,
@@ -97,7 +97,7 @@ pub enum Host {
     Server(u8),
 }
 
-/// Nobody waits for addresses to be proved unique, and no error is held back.
+/// Sysctls for all hosts, which turn off duplicate address detection, reverse path filtering and ICMP rate limits.
 const EVERYWHERE: &str = "ipv6/conf/all/accept_dad=0 ipv6/conf/default/accept_dad=0 ipv4/conf/all/rp_filter=0 \
                           ipv4/conf/default/rp_filter=0 ipv4/icmp_ratemask=0 ipv6/icmp/ratelimit=0";
 const FORWARDS: &str = "ipv4/ip_forward=1 ipv6/conf/all/forwarding=1";
@@ -110,7 +110,7 @@ pub struct Net {
     router: Namespace,
     servers: Vec<Namespace>,
     directors: Vec<Namespace>,
-    /// Whether frames come to the directors as a network card has them: with their checksums, and no longer than the MTU.
+    /// Whether frames reach the directors as from a physical NIC: with checksums, and no longer than the MTU.
     is_plain: bool,
 }
 
@@ -155,7 +155,7 @@ impl Net {
         self.router.connect("far", &self.clients, "eth0", "")?;
         let mut lines = String::new();
         for (switch, net) in [("front", FRONT), ("back", BACK)] {
-            // Without an address of its own a bridge takes that of a port, and loses it with that.
+            // Set a MAC address, because a bridge otherwise takes a port's address and loses it with that port.
             writeln!(
                 lines,
                 "link add {switch} address 02:00:00:00:0{net}:fe up type bridge mcast_snooping 0"
@@ -175,11 +175,11 @@ impl Net {
                 &format!("address 02:00:00:00:02:2{id}"),
             )?;
         }
-        // Clients and servers get frames as from a wire, and so check their sums.
+        // Turn off checksum offload, so that clients and servers get frames as from a wire and verify their checksums.
         for port in ["far", "r1", "r2", "r3", "r4"] {
             self.run(Host::Router, &format!("ethtool -K {port} tx off"))?;
         }
-        // A switch does not put fragments together.
+        // A real switch does not reassemble fragments.
         if self.inside(Host::Router, || Ok(std::fs::exists("/proc/sys/net/bridge")?))? {
             self.sysctl(Host::Router, "bridge/bridge-nf-call-iptables=0 bridge/bridge-nf-call-ip6tables=0")?;
         }
@@ -194,7 +194,7 @@ impl Net {
             VIP.on("lo"),
             NEAR_VIP.on("lo"),
             POOL_IS_LOCAL.into(),
-            // What it sends from its own address passes the director, and all else does not.
+            // Only traffic from the server's own address is routed through the director.
             Address(BACK, 254).gateway(""),
             GATEWAY.gateway("table 7"),
             "route add 10.2.0.0/24 dev eth0 table 7\nroute add fd00:2::/64 dev eth0 table 7\n".into(),
@@ -215,16 +215,16 @@ impl Net {
             own += &Address(net, 10 + u16::from(id)).on(device);
         }
         for switch in ["front", "back"].into_iter().filter(|_| self.is_plain) {
-            // Only with GRO does a veth take what XDP sends from its other end.
+            // A veth accepts XDP frames from its peer only if GRO is on.
             self.run(Host::Router, &format!("ethtool -K {switch}{id} tx off gro on"))?;
         }
         self.ip(host, &(own + &Address(FRONT, 254).gateway("")))
     }
 
-    /// Gives a director all virtual addresses, for good.
+    /// Permanently assigns all virtual addresses to a director.
     pub fn settle(&self, id: u8) -> Result<()> {
         let lines = FLOATING.map(|(address, device)| address.on(device)).concat() + &NEAR_VIP.on("eth1");
-        // Or IPv6 would take them as the source of the director's own packets.
+        // Deprecate the addresses, because IPv6 would otherwise use them as the source of the director's own packets.
         self.ip(Host::Director(id), &(lines.replace("nodad", "nodad preferred_lft 0") + POOL_IS_LOCAL))
     }
 
@@ -233,7 +233,7 @@ impl Net {
         self.inside(Host::Director(id), || Ok(std::net::UdpSocket::bind(VIP.at(Family::V4, 0)).is_ok()))
     }
 
-    /// Whether the router or a server would send to a director what goes to an address that moves.
+    /// Whether the router or a server has an ARP entry that maps a floating address to director `id`.
     pub fn is_sent_to(&self, id: u8) -> Result<bool> {
         let leads_there = |line: &str| {
             let words: Vec<&str> = line.split_whitespace().collect();
@@ -258,19 +258,19 @@ impl Net {
         self.ip(Host::Router, &format!("link set front{id} down\nlink set back{id} down\n"))
     }
 
-    /// A director's kernel starts anew, and knows nothing.
+    /// Recreates a director's network namespace, which discards all its kernel state.
     pub fn reboot(&self, id: u8) -> Result<()> {
         self.ip(Host::Router, &format!("link del front{id}\nlink del back{id}\n"))?;
         self.host(Host::Director(id)).recreate()?;
         self.director(id)
     }
 
-    /// Runs `work` on a thread that has the network of a machine.
+    /// Runs `work` on a thread in a host's network namespace.
     pub fn inside<T: Send>(&self, host: Host, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         self.host(host).inside(work)
     }
 
-    /// `settings`: `PATH=VALUE` below /proc/sys/net.
+    /// Applies `settings`, a list of `PATH=VALUE` with paths below /proc/sys/net.
     pub fn sysctl(&self, host: Host, settings: &str) -> Result<()> {
         self.inside(host, || {
             settings.split_whitespace().filter_map(|word| word.split_once('=')).try_for_each(
@@ -290,7 +290,7 @@ impl Net {
         })
     }
 
-    /// A command of the machine, which has to succeed; what it prints.
+    /// Runs a command that must succeed on a host, and returns its stdout.
     pub fn run(&self, host: Host, command: &str) -> Result<String> {
         self.fed(host, command, "")
     }

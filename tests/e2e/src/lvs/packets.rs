@@ -1,4 +1,4 @@
-//! Packets that are large, in pieces, refused, or for the director itself.
+//! Tests of packets that are large, fragmented, refused, or addressed to the director itself.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use super::{same, server, step};
 
 const LARGE: usize = 1 << 20;
 
-/// Does `work` with a service of one server for each way and family, and with a client of its own: machines remember a path's MTU.
+/// Runs `work` with a one-server service for each forwarding method and address family. Each method gets its own client, because
+/// hosts cache the path MTU.
 fn each_way(
     rig: &Rig,
     first: u8,
@@ -79,7 +80,7 @@ pub fn errors(rig: &mut Rig) -> Result<()> {
         let routes = ["10.100.0.0/16 via 10.0.0.2", "fd00:100::/64 via fd00::2"];
         rig.net.ip(Host::Router, &routes.map(|route| format!("route replace {route} {more}\n")).concat())
     };
-    // The router tells the virtual address, and only the real server can do anything about it.
+    // The router sends its ICMP error to the virtual address, but only the real server can act on it.
     towards_clients("mtu lock 1300")?;
     step("a narrow path to the client", || {
         each_way(rig, 1, Tcp, |_, client, to| Flow::open(Tcp, client, to)?.download(LARGE))
@@ -104,7 +105,7 @@ pub fn errors(rig: &mut Rig) -> Result<()> {
 pub fn fragments(rig: &mut Rig) -> Result<()> {
     rig.alone()?;
     each_way(rig, 1, Udp, |way, client, address| {
-        // As the first of a connection, and as a later one.
+        // Send fragments both as the first datagram of a flow and as a later one.
         for sizes in [[3000, 100, 20_000], [1400, 1452, 1472], [60_000, 1473, 1]] {
             let flow = Flow::open(Udp, client, address)?;
             for bytes in sizes {

@@ -1,4 +1,4 @@
-//! Clients that come back to their server, and services by the firewall's marks.
+//! Tests of persistence and of firewall-mark services.
 
 use std::net::SocketAddr;
 
@@ -13,7 +13,7 @@ use super::rig::Rig;
 use super::rules::{EVEN, WAYS, Way, service};
 use super::{becomes, has, same, step};
 
-/// Demands that each visit, by a client to an address, comes to its server.
+/// Asserts that each connection, from the given client to the given address, reaches the expected server.
 fn visits(all: &[(Protocol, u16, SocketAddr, u8)]) -> Result<()> {
     let found = all
         .iter()
@@ -22,14 +22,14 @@ fn visits(all: &[(Protocol, u16, SocketAddr, u8)]) -> Result<()> {
     same("the servers", &found, &all.iter().map(|visit| visit.3).collect())
 }
 
-/// A service for a mark; its servers have the port that the client asks for.
+/// Returns the rules of a firewall-mark service whose servers use the port that the client connects to.
 fn marked(mark: u32, family: Family, options: &str, way: Way) -> String {
     let name = format!("-f {mark}{}", if family == Family::V6 { " -6" } else { "" });
     let server = |id| format!("-a {name} -r {} {}\n", Address::server(id).at(family, 0), way.flag());
     format!("-A {name} {options}\n{}", SERVERS.map(server).concat())
 }
 
-/// The firewall marks what goes to these ports of the addresses of the pool between the two.
+/// Makes the firewall mark traffic to `ports` on the pool addresses from `first` to `last`.
 fn mark(rig: &Rig, mark: u32, (first, last): (u8, u8), ports: &str) -> Result<()> {
     let rule = |(family, word)| {
         let (first, last) = (Address::pool(first).ip(family), Address::pool(last).ip(family));
@@ -94,7 +94,7 @@ fn each(rig: &Rig, way: Way, family: Family, n: u8) -> Result<()> {
     same("--persistent-conn", &templates, &[0, 0, 1, 1].map(Some))
 }
 
-/// Its clients come back to it only while they are at work there.
+/// Clients return to a quiesced server only while they have active connections to it.
 fn quiesced(rig: &Rig) -> Result<()> {
     let (director, address) = (rig.director(1), Address::pool(100).at(Family::V4, 80));
     director.restore(&service(Tcp, address, "-s rr -p 10800", Way::Route, &EVEN))?;
@@ -113,7 +113,7 @@ fn quiesced(rig: &Rig) -> Result<()> {
 
 fn ends(rig: &Rig) -> Result<()> {
     let (director, address) = (rig.director(1), Address::pool(101).at(Family::V4, 53));
-    // Without a connection: one that is there at the template's end holds it for another minute.
+    // Use one-packet scheduling, because a connection that exists when the template expires extends it by another minute.
     director.restore(&service(Udp, address, "-s rr -p 1 --ops", Way::Route, &EVEN))?;
     visits(&[(Udp, 1, address, 4)])?;
     becomes("entries are left", &false, || Ok(director.list("-c")?.0.contains(&address.to_string())))?;

@@ -1,4 +1,4 @@
-//! What happens to one director under open connections.
+//! Tests of restarts and path changes of one director with open connections.
 
 use anyhow::Result;
 
@@ -37,7 +37,7 @@ pub fn all(rig: &mut Rig) -> Result<()> {
         rig.daemon(1).launch()?;
         goes_on(rig)
     })?;
-    // The daemon's own table ends with the daemon.
+    // The user-space connection table does not survive a killed daemon.
     if rig.path != Path::Packet {
         step("kill -9 right after a change", || {
             rig.director(1).ok("ipvsadm -A -u 10.3.0.99:53")?;
@@ -60,13 +60,13 @@ pub fn all(rig: &mut Rig) -> Result<()> {
         })?;
     }
     if rig.path == Path::Tc {
-        // Before the daemon has noticed by itself.
+        // Change the path before the daemon has noticed the flush on its own.
         step("a change of the path right after a flush", || {
             rig.net.nft(Host::Director(1), "flush ruleset")?;
             rig.director(1).ok("plinth lvs path --connections 5000")?;
             goes_on(rig)
         })?;
-        // Its maps are replaced, as after a crash in such a change, or by a release with another layout.
+        // The daemon replaces its maps, as it would after a crash during a path change or in a release with another map layout.
         step("a daemon that cannot take the maps over", || {
             rig.daemon(1).stop()?;
             std::fs::remove_file(rig.daemon(1).root().join("var/lib/plinth/lvs.json"))?;

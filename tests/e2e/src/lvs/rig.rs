@@ -1,4 +1,4 @@
-//! What a case has: a network, real servers, and directors that are a `plinthd` each.
+//! The fixture of a case: a network, real servers, and directors that each run a `plinthd`.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -14,7 +14,7 @@ use super::server::{self, Sockets, State};
 use super::tunnel::Tunnel;
 use crate::worker::Worker;
 
-/// Where a director forwards.
+/// A director's forwarding path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Path {
     Xdp,
@@ -40,11 +40,11 @@ struct Real {
     tunnel: Tunnel,
 }
 
-/// See the module.
+/// The network, real servers and directors of one case.
 pub struct Rig<'a> {
     pub world: &'a World,
     pub path: Path,
-    /// For the case's files.
+    /// The directory for the case's files.
     pub dir: PathBuf,
 
     directors: Vec<Director>,
@@ -53,10 +53,10 @@ pub struct Rig<'a> {
 }
 
 impl<'a> Rig<'a> {
-    /// No daemon runs yet. The calling thread is among the clients from now on.
+    /// Builds the fixture without starting a daemon, and moves the calling thread into the clients' namespace.
     pub fn make(world: &'a World, path: Path) -> Result<Rig<'a>> {
         let dir = world.scratch.at().to_owned();
-        // The other paths get frames as containers send them: merged, and without their checksums.
+        // Paths other than XDP get frames as containers send them: merged and without checksums.
         let net = Net::make(path == Path::Xdp).context("cannot make the network")?;
         net.host(Host::Clients).enter()?;
         let mut rig = Rig { world, path, dir, directors: Vec::new(), servers: Vec::new(), net };
@@ -82,7 +82,7 @@ impl<'a> Rig<'a> {
         self.director(id).ok(&format!("plinth lvs path --{}", self.path.name())).map(drop)
     }
 
-    /// The first director alone, with all addresses.
+    /// Starts only the first director, with all addresses.
     pub fn alone(&mut self) -> Result<()> {
         self.net.settle(1)?;
         self.start()
@@ -96,7 +96,7 @@ impl<'a> Rig<'a> {
         &mut self.directors[usize::from(id) - 1].node
     }
 
-    /// Demands that the first director's kernel has a program at XDP if that is the path, and none otherwise.
+    /// Asserts that the first director has XDP programs attached if and only if `path` is XDP.
     pub fn is_on(&self, path: Path) -> Result<()> {
         let links = self.net.run(Host::Director(1), "ip link show")?;
         let (programs, status) = (links.matches(" xdp ").count(), self.director(1).status()?);
@@ -105,7 +105,7 @@ impl<'a> Rig<'a> {
         places.iter().try_for_each(|place| super::has(&status, &[&format!("{place}: {}", path.name())]))
     }
 
-    /// What a real server has seen.
+    /// Returns a real server's counters and settings.
     pub fn state(&self, id: u8) -> MutexGuard<'_, State> {
         lock(&self.servers[usize::from(id) - 1].state)
     }
@@ -114,7 +114,7 @@ impl<'a> Rig<'a> {
         &self.servers[usize::from(id) - 1].tunnel
     }
 
-    /// A real server's process ends; its machine goes on.
+    /// Stops a real server's process. Its host keeps running.
     pub fn kill(&mut self, id: u8) {
         self.servers[usize::from(id) - 1].worker = None;
     }
@@ -125,12 +125,12 @@ impl<'a> Rig<'a> {
         Ok(())
     }
 
-    /// What the directors say of themselves, for an error.
+    /// Returns the directors' status and logs, for an error message.
     pub fn account(&self) -> String {
         self.directors.iter().zip(1..).map(|(d, id)| format!("\ndirector {id}:\n{}", d.account())).collect()
     }
 
-    /// Keeps the daemons' logs, and demands that none of them tells of a panic.
+    /// Saves the daemons' logs, and asserts that none contains a panic.
     pub fn keep_logs(&self) -> Result<()> {
         for (director, id) in self.directors.iter().zip(1..) {
             let log = director.log()?;

@@ -1,4 +1,4 @@
-//! Services in the words of ipvsadm and of keepalived.conf.
+//! Builds service definitions in the syntax of ipvsadm and of keepalived.conf.
 
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use super::client::{Flow, Protocol, Said};
 use super::net::{Address, Family, SERVERS, SOURCE};
 
-/// To forward.
+/// A forwarding method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
     Nat,
@@ -18,7 +18,7 @@ pub enum Way {
 }
 
 pub const WAYS: [Way; 4] = [Way::Nat, Way::Route, Way::Tunnel, Way::FullNat];
-/// The weights of servers that are all alike.
+/// Equal weights for all servers.
 pub const EVEN: [u64; 4] = [1; 4];
 
 pub fn family(address: SocketAddr) -> Family {
@@ -34,12 +34,12 @@ impl Way {
         matches!(self, Way::Nat | Way::FullNat)
     }
 
-    /// A server of a service: at another port, where the way can do that.
+    /// Returns a real server's address for a service. The port differs from the service's if the method translates ports.
     pub fn server(self, id: u8, service: SocketAddr) -> SocketAddr {
         Address::server(id).at(family(service), if self.translates() { 8080 } else { service.port() })
     }
 
-    /// Demands that a server sees a connection as this way shows it.
+    /// Asserts that a server sees the addresses that this forwarding method should produce.
     pub fn judge(self, flow: &Flow, said: Said) -> Result<()> {
         let own = if self.translates() { self.server(said.server, flow.to) } else { flow.to };
         let mut right = Said { server: said.server, peer: flow.from, own, client: None };
@@ -53,12 +53,12 @@ impl Way {
     }
 }
 
-/// As ipvsadm names a service.
+/// Returns the ipvsadm arguments that identify a service.
 pub fn named(protocol: Protocol, address: SocketAddr) -> String {
     format!("{} {address}", if protocol == Protocol::Tcp { "-t" } else { "-u" })
 }
 
-/// A service with the first so many servers, for `ipvsadm -R`.
+/// Returns `ipvsadm -R` rules for a service with one server per weight.
 pub fn service(protocol: Protocol, address: SocketAddr, options: &str, way: Way, weights: &[u64]) -> String {
     let name = named(protocol, address);
     let server =
@@ -66,7 +66,8 @@ pub fn service(protocol: Protocol, address: SocketAddr, options: &str, way: Way,
     format!("-A {name} {options}\n{}", SERVERS.into_iter().zip(weights).map(server).collect::<String>())
 }
 
-/// A `virtual_server` with `rr`, for TCP unless it says otherwise. `more` and `each` are statements of it and of each server, with `;` between them.
+/// Returns a `virtual_server` with `rr`, for TCP unless `more` sets a protocol. `more` and `each` hold `;`-separated statements
+/// for the service and for each server.
 pub fn virtual_server(address: SocketAddr, way: Way, more: &str, servers: &[u8], each: &str) -> String {
     let kind = ["NAT", "DR", "TUN", "FULLNAT"][way as usize];
     let protocol = if more.contains("protocol") { "" } else { "protocol TCP;" };

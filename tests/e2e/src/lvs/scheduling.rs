@@ -1,4 +1,4 @@
-//! Who gets a new connection.
+//! Tests of which server gets a new connection.
 
 use std::net::SocketAddr;
 
@@ -12,12 +12,12 @@ use super::rig::Rig;
 use super::rules::{EVEN, WAYS, Way, named, service};
 use super::{becomes, same, step};
 
-/// With a common divisor, in no order, and so small that lblc and ovf have to go on to a second server.
+/// These weights are unsorted, have a common divisor, and are small enough that lblc and ovf must overflow to a second server.
 const WEIGHTS: [u64; 4] = [6, 2, 4, 10];
-/// Connections of a service before a third of them is closed, and again after that.
+/// The number of connections opened per service in each of two rounds. After each round, a third of that number is closed.
 const HALF: u16 = 15;
 
-/// A service with what ip_vs would know of it.
+/// A service and the model of its ip_vs state.
 struct Cell {
     name: String,
     protocol: Protocol,
@@ -85,7 +85,7 @@ impl Cell {
     }
 }
 
-/// Waits until ipvsadm has the numbers of the models.
+/// Waits until ipvsadm's connection counts match the models.
 fn agree(rig: &Rig, cells: &[Cell]) -> Result<()> {
     becomes("services whose active and inactive connections are wrong", &Vec::new(), || {
         let listing = rig.director(1).list("")?;
@@ -113,7 +113,7 @@ pub fn limits(rig: &mut Rig) -> Result<()> {
     })
 }
 
-/// A server takes nothing at its upper threshold, until it is below the lower one.
+/// A server that reaches its upper threshold gets no connections until it falls below the lower threshold.
 fn thresholds(rig: &Rig, address: SocketAddr) -> Result<()> {
     let (director, name) = (rig.director(1), named(Protocol::Tcp, address));
     let first = Way::Route.server(1, address);
@@ -169,7 +169,7 @@ fn flags(rig: &Rig, family: Family) -> Result<()> {
     same("--ops", &turns, &vec![4, 3, 2, 1, 4, 3])
 }
 
-/// A quiesced server keeps its connections, and new clients are refused at once.
+/// A quiesced server keeps its connections, and new clients are refused immediately.
 fn nobody(rig: &Rig, address: SocketAddr) -> Result<()> {
     for protocol in PROTOCOLS {
         let (name, server) = (named(protocol, address), Way::Nat.server(1, address));

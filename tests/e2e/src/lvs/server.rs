@@ -1,7 +1,8 @@
-//! A real server, on all of its machine's addresses.
+//! A real server that listens on all of its host's addresses.
 //!
-//! To `who` it says its number, the ends of the connection as it sees them, and the client that TCP's option 254 named. A datagram
-//! gets that, and itself after it. `get N` and `put N` move so many bytes of [`pattern`]. `GET` is for health checks.
+//! It answers `who` with its number, the connection's endpoints as it sees them, and the client from TCP option 254. It answers a
+//! datagram with the same line followed by the datagram. `get N` and `put N` transfer N bytes of [`pattern`]. `GET` is for health
+//! checks.
 
 use std::collections::HashMap;
 use std::io::{Read, Write};
@@ -16,12 +17,12 @@ use rustix::event::{Timespec, epoll};
 use super::{PATIENCE, sys};
 use crate::worker::Worker;
 
-/// Where it listens, by TCP and by UDP.
+/// The TCP and UDP ports on which the server listens.
 pub const PORTS: [u16; 4] = [53, 80, 443, 8080];
-/// How soon a thread sees that it is to end.
+/// The interval at which a thread checks whether it should stop.
 pub const TICK: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 
-/// Bytes in which no shift goes unseen.
+/// Returns test data in which any shift is detectable.
 pub fn pattern(length: usize) -> Vec<u8> {
     let period: Vec<u8> = (0..4099u32).map(|n| (n.wrapping_mul(n).wrapping_mul(40_503) >> 9) as u8).collect();
     let mut all = period.repeat(length / period.len() + 1);
@@ -29,14 +30,14 @@ pub fn pattern(length: usize) -> Vec<u8> {
     all
 }
 
-/// What it has seen, and what it says to checks. This outlives its death.
+/// A server's counters and health check behavior, which survive killing the server.
 #[derive(Debug, Default)]
 pub struct State {
-    /// Connections and datagrams that asked who it is.
+    /// The number of connections and datagrams that asked the server to identify itself.
     pub clients: u64,
-    /// Requests of HTTP.
+    /// The number of HTTP requests.
     pub checks: u64,
-    /// Each so manyth of them fails; 0: none.
+    /// Every Nth HTTP request fails. With 0, none fails.
     pub fails_each: u64,
 }
 
@@ -46,7 +47,7 @@ struct Peer {
     is_counted: bool,
 }
 
-/// Its sockets.
+/// A server's sockets.
 pub struct Sockets {
     id: u8,
     state: Arc<Mutex<State>>,
@@ -56,7 +57,7 @@ pub struct Sockets {
     peers: HashMap<i32, Peer>,
 }
 
-/// Starts one in the calling thread's network.
+/// Starts a server in the calling thread's network namespace.
 pub fn start(id: u8, state: Arc<Mutex<State>>) -> Result<Worker<Sockets>> {
     let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
     let mut all = Sockets { id, state, epoll, listeners: vec![], datagrams: vec![], peers: HashMap::new() };
@@ -91,7 +92,7 @@ impl Sockets {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
-        // What goes wrong with one client is for that client to notice.
+        // Ignore errors of individual clients. The affected client detects them.
         for ready in events.into_iter().map(|event| { event.data }.u64() as i32) {
             if let Some(listener) = self.listeners.iter().find(|l| l.as_raw_fd() == ready) {
                 if let Ok((stream, peer)) = listener.accept() {
@@ -125,7 +126,7 @@ impl Sockets {
         Ok(())
     }
 
-    /// Whether it waits for more.
+    /// Handles one request, and returns whether to wait for more on this connection.
     fn serve(&self, peer: &mut Peer) -> Result<bool> {
         let mut request = [0; 2048];
         let length = peer.stream.read(&mut request)?;
@@ -163,7 +164,7 @@ impl Sockets {
     }
 }
 
-/// What option 254 of a SYN says: a port, and an address.
+/// Parses the client's port and address from option 254 of a SYN.
 fn named_client(syn: &[u8]) -> Option<SocketAddr> {
     let ip_bytes = if syn.first()? >> 4 == 4 { usize::from(syn[0] & 15) * 4 } else { 40 };
     let mut options = syn.get(ip_bytes + 20..)?;

@@ -1,4 +1,4 @@
-//! Sessions of iSCSI, which stay for months unless they are sent away.
+//! Tests draining iSCSI sessions, which last for months unless they are asked to log out.
 
 use anyhow::{Result, ensure};
 
@@ -16,7 +16,7 @@ const LOGOUT_WANTED: u8 = 1;
 /// RFC 7143 11.2.1.2: immediate
 const LOGOUT: u8 = 0x46;
 
-/// Both nodes have the target, and the first one is their director.
+/// Both nodes serve the target, and the first is also their director.
 pub fn drained(rig: &mut Rig) -> Result<()> {
     rig.net.settle(1)?;
     let params = format!("<params iqn=\"{IQN}\" portals=\"10.2.0.11 10.2.0.12\"/>");

@@ -1,4 +1,4 @@
-//! System calls that have no safe form.
+//! System calls that have no safe wrapper.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -10,53 +10,54 @@ fn checked(result: isize) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::last_os_error())
 }
 
-/// Turns an option of a socket on.
+/// Enables a socket option.
 pub fn enable(socket: RawFd, level: i32, option: i32) -> io::Result<()> {
     let on = 1i32;
-    // SAFETY: the value is as long as is said.
+    // SAFETY: the length argument matches the size of the value.
     checked(unsafe { libc::setsockopt(socket, level, option, (&raw const on).cast(), 4) } as isize).map(drop)
 }
 
-/// The IP and TCP headers of the SYN, where the listener has TCP_SAVE_SYN.
+/// Returns the IP and TCP headers of the SYN. The listener must have TCP_SAVE_SYN set.
 pub fn saved_syn(stream: &TcpStream) -> io::Result<Vec<u8>> {
     let (mut headers, mut length) = (vec![0u8; 256], 256);
     let (socket, to) = (stream.as_raw_fd(), headers.as_mut_ptr().cast());
-    // SAFETY: the buffer is as long as is said.
+    // SAFETY: `length` matches the size of the buffer.
     let got = unsafe { libc::getsockopt(socket, libc::SOL_TCP, libc::TCP_SAVED_SYN, to, &raw mut length) };
     checked(got as isize)?;
     headers.truncate(length as usize);
     Ok(headers)
 }
 
-/// Makes a device `tun0` in the calling thread's network; it goes with the file.
+/// Creates the device `tun0` in the calling thread's network namespace. Closing the file removes it.
 pub fn tun() -> io::Result<File> {
     let file = File::options().read(true).write(true).open("/dev/net/tun")?;
     let mut request = [0u8; size_of::<libc::ifreq>()];
     request[..4].copy_from_slice(b"tun0");
     request[16..18].copy_from_slice(&((libc::IFF_TUN | libc::IFF_NO_PI) as u16).to_ne_bytes());
-    // SAFETY: the request is as long as an ifreq.
+    // SAFETY: the request has the size of an `ifreq`.
     checked(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr()) } as isize)?;
     Ok(file)
 }
 
-/// The one control message of a socket with IPV6_RECVPKTINFO.
+/// The only control message of a socket with IPV6_RECVPKTINFO.
 #[repr(C)]
 struct Control(libc::cmsghdr, libc::in6_pktinfo);
 
-/// Answers a datagram from the address that it was sent to. `reply` gets it with its source, the port of that, and that address.
+/// Answers a datagram from the address it was sent to. `reply` gets the datagram, its source address and port, and its
+/// destination address.
 pub fn answer(
     socket: &UdpSocket,
     reply: impl FnOnce(&[u8], [u8; 16], u16, [u8; 16]) -> Vec<u8>,
 ) -> io::Result<()> {
     let mut buffer = vec![0u8; 1 << 16];
-    // SAFETY: all three are numbers and pointers that may be 0.
+    // SAFETY: all three types consist of integers and pointers for which zero is valid.
     let (mut message, mut peer, mut control): (libc::msghdr, libc::sockaddr_in6, Control) =
         unsafe { std::mem::zeroed() };
     let mut part = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
     (message.msg_name, message.msg_namelen) = ((&raw mut peer).cast(), size_of_val(&peer) as _);
     (message.msg_control, message.msg_controllen) = ((&raw mut control).cast(), size_of_val(&control) as _);
     (message.msg_iov, message.msg_iovlen) = (&raw mut part, 1);
-    // SAFETY: what the message points to lives, and is as long as is said.
+    // SAFETY: the buffers that `message` points to are live and have the stated lengths.
     let length = checked(unsafe { libc::recvmsg(socket.as_raw_fd(), &raw mut message, libc::MSG_DONTWAIT) })?;
     let port = u16::from_be(peer.sin6_port);
     let mut said = reply(&buffer[..length], peer.sin6_addr.s6_addr, port, control.1.ipi6_addr.s6_addr);

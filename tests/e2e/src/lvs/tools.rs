@@ -1,4 +1,4 @@
-//! What programs read of a director, and what scripts do to it.
+//! Tests of the director's output for programs, and of scripts that control it.
 
 use std::net::SocketAddr;
 
@@ -162,7 +162,7 @@ pub fn scripts(rig: &mut Rig) -> Result<()> {
     same("the status", &script(rig, "status")?, &String::new())
 }
 
-/// What fails here is a fault of the rig or of this machine's kernel.
+/// Runs without a Plinth director, so a failure here is a fault of the fixture or of the host's kernel.
 pub fn rig_alone(rig: &mut Rig) -> Result<()> {
     rig.net.settle(1)?;
     for (family, word) in [(Family::V4, "ip"), (Family::V6, "ip6")] {

@@ -1,4 +1,4 @@
-//! A real server's end of all tunnels, for kernels that have no device for them: what is inside goes into a TUN device.
+//! A real server's tunnel endpoint for kernels without tunnel devices. It writes the inner packets to a TUN device.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -21,7 +21,7 @@ use crate::worker::Worker;
 pub const GUE_PORT: u16 = 6080;
 const GRE: u32 = 47;
 
-/// What was around a packet.
+/// A packet's encapsulation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Wrapping {
     Ipip,
@@ -30,14 +30,14 @@ pub enum Wrapping {
     Gue,
 }
 
-/// See the module.
+/// A thread that decapsulates IPIP, GRE and GUE packets.
 pub struct Tunnel {
     seen: Arc<Mutex<BTreeSet<Wrapping>>>,
     _worker: Worker<File>,
 }
 
 impl Tunnel {
-    /// In the calling thread's network.
+    /// Starts the endpoint in the calling thread's network namespace.
     pub fn start() -> Result<Tunnel> {
         let device = sys::tun()?;
         ip(&["link", "set", "tun0", "up"])?;
@@ -47,7 +47,7 @@ impl Tunnel {
             for (number, wrapping) in [(4, Wrapping::Ipip), (41, Wrapping::Ipip), (GRE, Wrapping::Gre)] {
                 let protocol = NonZeroU32::new(number).map(Protocol::from_raw);
                 let socket = socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
-                // Only a raw socket of IPv4 hears the outer header.
+                // Only an IPv4 raw socket receives the outer header.
                 ends.push((socket, wrapping, family == AddressFamily::INET));
             }
         }
@@ -74,13 +74,13 @@ impl Tunnel {
         Ok(Tunnel { seen, _worker: worker })
     }
 
-    /// How packets have come since this was asked.
+    /// Returns the encapsulations seen since the previous call.
     pub fn seen(&self) -> BTreeSet<Wrapping> {
         std::mem::take(&mut lock(&self.seen))
     }
 }
 
-/// None where the wrapping is not right.
+/// Returns the inner packet, or `None` if the encapsulation is invalid.
 fn unwrapped(wrapping: Wrapping, payload: &[u8]) -> Option<(Wrapping, &[u8])> {
     let (found, length, version) = match (wrapping, payload.first_chunk::<4>()?) {
         (Wrapping::Ipip, head) => (wrapping, 0, head[0] >> 4),
@@ -96,7 +96,7 @@ fn unwrapped(wrapping: Wrapping, payload: &[u8]) -> Option<(Wrapping, &[u8])> {
     (inner.first()? >> 4 == version).then_some((found, inner))
 }
 
-/// RFC 1071: 0 where the bytes hold their checksum.
+/// The RFC 1071 sum, which is 0 if the bytes contain a correct checksum.
 fn sum(bytes: &[u8]) -> u64 {
     let word = |pair: &[u8]| u64::from(pair[0]) << 8 | u64::from(pair.get(1).copied().unwrap_or(0));
     bytes.chunks(2).map(word).sum::<u64>() % 0xffff

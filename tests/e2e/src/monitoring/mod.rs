@@ -1,4 +1,4 @@
-//! What people watch a SAN by: packaging/grafana and packaging/prometheus.
+//! Tests of the monitoring files in packaging/grafana and packaging/prometheus.
 
 mod prometheus;
 
@@ -17,9 +17,9 @@ use testkit::wait::until;
 
 const DASHBOARD: &str = include_str!("../../../../packaging/grafana/plinth.json");
 const RULES: &str = include_str!("../../../../packaging/prometheus/plinth.rules.yml");
-/// How long anything may take that has to happen. Nothing is measured by it.
+/// The timeout for anything that must eventually happen. It is not a performance limit.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Panels that are empty while the demo is well: it has no such things.
+/// Panels that are empty in a healthy demo, because it has nothing for them to show.
 const EMPTY: [&str; 6] = [
     "Units without their disk",
     "Last failover",
@@ -28,9 +28,9 @@ const EMPTY: [&str; 6] = [
     "Copies of raids and moves",
     "Failures of resources",
 ];
-/// What a dead web2 is told by.
+/// The alerts that must fire when web2 is dead.
 const DEATH: [&str; 4] = ["PlinthDown", "PlinthNodeMissing", "PlinthReplicaAlone", "PlinthLvsServerDown"];
-/// Those that are about the past, or about this machine's speed.
+/// Alerts that may fire in a healthy demo, because they depend on past events or on the host's speed.
 const LASTING: [&str; 2] = ["PlinthSlowFailover", "PlinthSlowDisk"];
 
 /// Registers the cases.
@@ -77,7 +77,7 @@ fn alerts(prometheus: &Prometheus<'_>, what: &str, fit: impl Fn(&BTreeSet<String
     seen.with_context(|| format!("the alerts are {last:?}"))
 }
 
-/// Each query of the dashboard is one, and finds something.
+/// Asserts that each query of the dashboard is valid and returns data.
 fn is_filled(prometheus: &Prometheus<'_>) -> Result<()> {
     let dashboard: Value = serde_json::from_str(DASHBOARD)?;
     for panel in dashboard["panels"].as_array().context("no panels")? {
@@ -94,7 +94,7 @@ fn is_filled(prometheus: &Prometheus<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Also the metrics that have no values now.
+/// Asserts that the daemons declare every metric that the dashboard and rules use, including those that have no samples now.
 fn all_are_served(text: &str) -> Result<()> {
     let served: BTreeSet<String> = text.lines().flat_map(samples).collect();
     let word = |c: char| c.is_ascii_alphanumeric() || c == '_';
@@ -106,7 +106,7 @@ fn all_are_served(text: &str) -> Result<()> {
     Ok(())
 }
 
-/// The names of the samples that a line `# TYPE NAME KIND` announces.
+/// Returns the sample names that a `# TYPE NAME KIND` line declares.
 fn samples(line: &str) -> Vec<String> {
     let words: Vec<&str> = line.split(' ').collect();
     let ["#", "TYPE", name, kind] = words[..] else { return Vec::new() };

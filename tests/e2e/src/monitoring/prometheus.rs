@@ -1,4 +1,4 @@
-//! Debian's Prometheus, unpacked and not installed, on the desk of a demo.
+//! Runs Debian's Prometheus, unpacked rather than installed, in the namespace from which a demo is operated.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use super::{PATIENCE, RULES};
 use crate::tour::Desk;
 
 const ADDRESS: &str = "127.0.0.1:9090";
-/// The name by which alerts.yml knows the rules.
+/// The file name under which alerts.yml refers to the rules.
 const RULES_FILE: &str = "plinth.rules.yml";
 
 fn program(name: &str) -> Result<PathBuf> {
@@ -22,7 +22,7 @@ fn program(name: &str) -> Result<PathBuf> {
     Ok(root.join("usr/bin").join(name))
 }
 
-/// Has promtool read the rules, and try them on series that are made up.
+/// Makes promtool lint the rules and test them against synthetic series.
 pub fn check_rules(dir: &Path) -> Result<()> {
     std::fs::write(dir.join(RULES_FILE), RULES)?;
     std::fs::write(dir.join("alerts.yml"), include_str!("alerts.yml"))?;
@@ -32,14 +32,14 @@ pub fn check_rules(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A server. Dropped, it is killed.
+/// A Prometheus server that is killed on drop.
 pub struct Prometheus<'a> {
     desk: &'a Desk,
     _process: Guard,
 }
 
 impl<'a> Prometheus<'a> {
-    /// Scrapes `machines` and looks at the rules each second; returns when all of them have answered.
+    /// Starts scraping `machines` and evaluating the rules every second. Returns once all hosts have been scraped.
     pub fn start(desk: &'a Desk, machines: &[SocketAddr]) -> Result<Self> {
         let configuration = json!({
             "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
@@ -69,12 +69,12 @@ impl<'a> Prometheus<'a> {
         Ok(answer["data"].take())
     }
 
-    /// The series of an expression, as they are now.
+    /// Returns the current series of an expression.
     pub fn query(&self, expression: &str) -> Result<Vec<Value>> {
         Ok(serde_json::from_value(self.ask("query", &format!("query={expression}"))?["result"].take())?)
     }
 
-    /// The alerts whose conditions hold; an error where a rule cannot be evaluated.
+    /// Returns the alerts whose conditions are true, or an error if a rule cannot be evaluated.
     pub fn alerts(&self) -> Result<BTreeSet<String>> {
         let groups = self.ask("rules", "type=alert")?;
         let rules = groups["groups"][0]["rules"].as_array().context("there are no rules")?;

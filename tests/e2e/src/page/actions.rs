@@ -1,4 +1,4 @@
-//! What can be done from the page, and that it is done.
+//! Tests that the actions in the web UI take effect.
 
 use anyhow::{Result, ensure};
 
@@ -9,7 +9,7 @@ fn button(title: &str) -> String {
     format!(".action[aria-label='{title}']:not([aria-disabled])")
 }
 
-/// Opens the question, which has to say `steps`, and has the focus on the answer that changes nothing.
+/// Opens an action's confirmation dialog, which must list `steps` and focus the button that changes nothing.
 fn ask(stage: &Stage, title: &str, steps: &[&str]) -> Result<()> {
     stage.browser.press(&button(title))?;
     stage.browser.sees("dialog", steps)?;
@@ -58,7 +58,7 @@ pub fn all(stage: &Stage) -> Result<()> {
     stage.demo.well()
 }
 
-/// To the node that is not offered first.
+/// Moves the service to the node that is not preselected.
 fn moves(stage: &Stage) -> Result<()> {
     let (browser, from) = (&stage.browser, stage.director()?);
     browser.sees("#services .item", &[&format!("web started on {from} "), "if its node dies"])?;

@@ -1,4 +1,4 @@
-//! What a user does with a browser, and sees in it. There is no mouse.
+//! Drives a browser as a user would, with the keyboard only.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,11 +10,11 @@ use testkit::wait::until;
 
 use super::webdriver::Session;
 
-/// For anything to show.
+/// The timeout for anything to appear.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// Between two looks: each costs the browser a layout.
+/// The polling interval. Each poll costs the browser a layout.
 const GLANCE: Duration = Duration::from_millis(100);
-/// The page may change while the keys are pressed that lead to an element.
+/// The maximum attempts to tab to an element, because the page may change while the keys are pressed.
 const APPROACHES_MAX: usize = 20;
 
 // WebDriver 17.4.2.
@@ -43,7 +43,7 @@ impl Browser {
         self.session.post("url", &json!({"url": url})).map(drop)
     }
 
-    /// The body of a function, with `arguments`.
+    /// Executes a JavaScript function body with `arguments`.
     pub fn script(&self, body: &str, arguments: &[&str]) -> Result<Value> {
         self.session.post("execute/sync", &json!({"script": body, "args": arguments}))
     }
@@ -53,20 +53,20 @@ impl Browser {
         self.session.devtools("Emulation.setDeviceMetricsOverride", &screen).map(drop)
     }
 
-    /// What the user's system prefers: `dark` or `light`.
+    /// Sets the system's preferred color scheme: `dark` or `light`.
     pub fn prefer(&self, scheme: &str) -> Result<()> {
         let media = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
         self.session.devtools("Emulation.setEmulatedMedia", &media).map(drop)
     }
 
-    /// The text of each visible element that matches, with single blanks between its words.
+    /// Returns the text of each visible matching element, with whitespace collapsed.
     pub fn texts(&self, selector: &str) -> Result<Vec<String>> {
         let body = "return [...document.querySelectorAll(arguments[0])].filter((e) => e.checkVisibility())
             .map((e) => (e.innerText ?? e.textContent).replace(/\\s+/g, ' ').trim())";
         Ok(serde_json::from_value(self.script(body, &[selector])?)?)
     }
 
-    /// Waits until the texts of `selector` are as they should be.
+    /// Waits until the texts of `selector` satisfy `good`.
     pub fn wait(
         &self,
         selector: &str,
@@ -85,14 +85,14 @@ impl Browser {
         seen.with_context(|| format!("the page has {last:#?}")).map(|()| last)
     }
 
-    /// Waits until one element has all of `parts`, and gives its text.
+    /// Waits until one element contains all of `parts`, and returns its text.
     pub fn sees(&self, selector: &str, parts: &[&str]) -> Result<String> {
         let has = |text: &String| parts.iter().all(|part| text.contains(part));
         let texts = self.wait(selector, &format!("has {parts:?}"), |texts| texts.iter().any(has))?;
         texts.into_iter().find(has).context("it was there")
     }
 
-    /// Waits until just so many elements match.
+    /// Waits until exactly `number` elements match.
     pub fn counts(&self, selector: &str, number: usize) -> Result<()> {
         self.wait(selector, &format!("{number} of them"), |texts| texts.len() == number).map(drop)
     }
@@ -110,7 +110,7 @@ impl Browser {
             .map(drop)
     }
 
-    /// Goes to the first element that matches, by Tab or Shift and Tab.
+    /// Focuses the first matching element with Tab or Shift+Tab.
     pub fn tab_to(&self, selector: &str) -> Result<()> {
         let way = "const goal = document.querySelector(arguments[0]), here = document.activeElement;
             if (!goal || goal === here) return goal && 0;
@@ -142,7 +142,7 @@ impl Browser {
         self.counts(&format!(":is({selector}):focus"), 1)
     }
 
-    /// Writes NAME.png: what the window shows, or the whole page.
+    /// Saves a screenshot of the window or of the whole page as NAME.png.
     pub fn picture(&self, name: &str, whole: bool) -> Result<()> {
         let mut wishes = json!({"optimizeForSpeed": true});
         if whole {
@@ -156,7 +156,7 @@ impl Browser {
         Ok(std::fs::write(self.pictures.join(format!("{name}.png")), png)?)
     }
 
-    /// What holds of the page in any state; see audit.js.
+    /// Checks the invariants that the page must satisfy in any state. See audit.js.
     pub fn audit(&self) -> Result<()> {
         let faults = self.script(include_str!("audit.js"), &[])?;
         ensure!(faults == json!([]), "{faults:#}");
@@ -167,14 +167,14 @@ impl Browser {
         Ok(serde_json::from_value(self.session.post("se/log", &json!({"type": kind}))?)?)
     }
 
-    /// Warnings and errors since the last call.
+    /// Returns the console's warnings and errors since the previous call.
     pub fn complaints(&self) -> Result<Vec<String>> {
         let lines = self.log("browser")?;
         let grave = lines.iter().filter(|line| line["level"] == "SEVERE" || line["level"] == "WARNING");
         Ok(grave.map(|line| line["message"].as_str().unwrap_or_default().to_owned()).collect())
     }
 
-    /// What pages of the web have asked for since the last call.
+    /// Returns the URLs that web pages have requested since the previous call.
     pub fn requests(&self) -> Result<Vec<String>> {
         let mut urls = Vec::new();
         for line in self.log("performance")? {

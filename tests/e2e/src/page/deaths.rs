@@ -1,11 +1,11 @@
-//! The page while nodes die.
+//! Tests of the web UI while nodes die.
 
 use anyhow::{Result, ensure};
 
 use super::browser::{DESKTOP, ESCAPE, PHONE};
 use super::stage::{EVENTS, MACHINES, PROBLEMS, Stage};
 
-/// One of the two with the replica; the page is loaded once.
+/// Kills one of the two replica nodes. The page must update without a reload.
 pub fn other(stage: &Stage) -> Result<()> {
     let browser = &stage.browser;
     stage.enter("web1")?;
@@ -35,7 +35,7 @@ pub fn other(stage: &Stage) -> Result<()> {
     stage.is_well()?;
     browser.sees(MACHINES, &["web2 member"])?;
     browser.sees("#replicas tr", &["web2 Connected Primary / Primary UpToDate / UpToDate"])?;
-    // The problem that had the focus is gone.
+    // The problem entry that had the focus has disappeared.
     browser.has_focus("#verdict")
 }
 

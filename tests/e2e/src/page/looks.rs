@@ -1,4 +1,4 @@
-//! What the page shows while nothing fails.
+//! Tests of what the web UI shows in a healthy cluster.
 
 use anyhow::{Context, Result, ensure};
 
@@ -74,7 +74,7 @@ pub fn sections(stage: &Stage) -> Result<()> {
     explanations(stage)
 }
 
-/// The first state of each section.
+/// Opens the explanation of the first state in each section.
 fn explanations(stage: &Stage) -> Result<()> {
     let browser = &stage.browser;
     browser.press("#disks .toggle")?;
@@ -97,7 +97,7 @@ fn explanations(stage: &Stage) -> Result<()> {
         browser.keys([ESCAPE])?;
         browser.has_focus(&state)?;
     }
-    // The clock in the bar moves with each new overview.
+    // The clock in the top bar advances with each update.
     let before = browser.texts("#bar .moment")?;
     browser.wait("#bar .moment", "a later moment", |now| now != before)?;
     browser.has_focus(&state_of("Quorum"))
@@ -109,7 +109,7 @@ pub fn graphs(stage: &Stage) -> Result<()> {
     browser.counts("#targets .chart", 3)?;
     let write = "while [ -e /run/writes ]; do dd if=/dev/zero of=/srv/www/zeros bs=1M count=1 conv=fsync,notrunc; sleep 0.2; done";
     stage.says("web2", &format!("touch /run/writes; ({write}; rm /srv/www/zeros) >/dev/null 2>&1 &"))?;
-    // The quorum disk alone makes some KiB a second.
+    // The quorum disk alone causes a few KiB per second.
     let is_much = |text: &str| {
         text.ends_with("MiB/s")
             || text.split(' ').nth(1).is_some_and(|n| n.parse::<u32>().is_ok_and(|n| n >= 100))
@@ -182,7 +182,7 @@ pub fn lock(stage: &Stage) -> Result<()> {
     browser.audit()?;
     stage.says("web2", "rm /run/held")?;
     browser.sees("#locks", &["nobody waits"])?;
-    // What had opened the dialog is gone.
+    // The button that opened the dialog has disappeared.
     browser.keys([ESCAPE])?;
     browser.has_focus("#locks")
 }

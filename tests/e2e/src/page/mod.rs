@@ -1,4 +1,4 @@
-//! The page in Chromium, against a demo of three nodes. Screenshots go to the case's log directory.
+//! Tests of the web UI in Chromium, against a three-node demo. Screenshots go to the case's log directory.
 
 mod actions;
 mod browser;

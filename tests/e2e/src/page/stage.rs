@@ -1,4 +1,4 @@
-//! A demo, and a browser beside it.
+//! A fixture of a demo and a browser.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use super::browser::{Browser, DESKTOP, ENTER};
 use crate::tour::{Demo, Status};
 
 pub const NODES: u8 = 3;
-/// The line of a machine.
+/// The selector for the rows of the host table.
 pub const MACHINES: &str = "#machines tbody tr";
 pub const PROBLEMS: &str = "#verdict .problems li";
 pub const EVENTS: &str = "#timeline li";
@@ -19,7 +19,7 @@ pub struct Stage {
     pub status: Status,
 }
 
-/// The button that tells the state of `subject`.
+/// Returns the selector of the button that shows the state of `subject`.
 pub fn state_of(subject: &str) -> String {
     format!(".state[aria-label^='{subject}: ']")
 }
@@ -32,7 +32,7 @@ impl Stage {
         Ok(Stage { browser, status: demo.status()?, demo })
     }
 
-    /// What a command prints on a machine.
+    /// Runs a command on a host and returns its stdout.
     pub fn says(&self, machine: &str, command: &str) -> Result<String> {
         Ok(self.demo.on(machine, command).success()?.stdout)
     }
@@ -41,7 +41,7 @@ impl Stage {
         self.demo.status()?.directors.pop().context("no node has the address")
     }
 
-    /// Loads the page of a machine; true if it asks for a login.
+    /// Loads a host's web UI, and returns whether it asks for a login.
     pub fn open(&self, machine: &str) -> Result<bool> {
         let known = self.status.machines.iter().find(|one| one.name == machine).context("no such machine")?;
         self.browser.window(DESKTOP)?;
@@ -55,7 +55,7 @@ impl Stage {
         Ok(!self.browser.texts("#login")?.is_empty())
     }
 
-    /// Into an empty form.
+    /// Fills in and submits the login form, which must be empty.
     pub fn log_in(&self, user: &str, password: &str) -> Result<()> {
         self.browser.tab_to("#user")?;
         self.browser.keys(user.chars())?;
@@ -63,7 +63,7 @@ impl Stage {
         self.browser.keys(password.chars().chain([ENTER]))
     }
 
-    /// The page of a machine, as the demo's user, when all is well.
+    /// Opens a host's web UI as the demo's user, and waits until it reports a healthy cluster.
     pub fn enter(&self, machine: &str) -> Result<()> {
         if self.open(machine)? {
             self.log_in(&self.status.user, &self.status.password)?;
@@ -75,14 +75,14 @@ impl Stage {
         self.browser.sees("#verdict", &["All is well"]).map(drop)
     }
 
-    /// Looks the page over, and takes its picture.
+    /// Takes a screenshot and audits the page.
     pub fn show(&self, name: &str) -> Result<()> {
         let whole = self.browser.texts("dialog")?.is_empty();
         self.browser.picture(name, whole)?;
         self.browser.audit().with_context(|| format!("as in {name}.png"))
     }
 
-    /// The console has nothing but requests that were refused or unanswered, and all requests went to the machines' pages.
+    /// Asserts that the console shows only refused or unanswered API requests, and that all requests went to the hosts' web UIs.
     pub fn was_quiet(&self) -> Result<()> {
         let is_api = |line: &str| {
             line.contains("/api/v1/") && (line.contains("status of 401") || line.contains("net::ERR_"))

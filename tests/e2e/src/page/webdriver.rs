@@ -11,10 +11,10 @@ use testkit::command::{Guard, Run, find_program};
 use testkit::netns::inside;
 use testkit::wait::until;
 
-/// For the start of a browser, and for any one command, on a machine that has other things to do.
+/// The timeout for starting a browser and for each command, on a busy host.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A browser that asks nobody for updates, lists or accounts.
+/// Flags that stop the browser from contacting update, list or account services.
 const FLAGS: [&str; 10] = [
     "--headless",
     "--hide-scrollbars",
@@ -28,7 +28,7 @@ const FLAGS: [&str; 10] = [
     "--disable-dev-shm-usage",
 ];
 
-/// A running browser; it ends when this is dropped.
+/// A running browser, which is closed on drop.
 pub struct Session {
     namespace: String,
     port: u16,
@@ -51,7 +51,7 @@ impl Session {
         })?;
         let mut flags = FLAGS.map(str::to_owned).to_vec();
         flags.push(format!("--user-data-dir={}", home.join("profile").display()));
-        // Over a pipe, the browser ends with its driver, however that ends.
+        // With a pipe, the browser exits with its driver, however the driver ends.
         flags.push("--remote-debugging-pipe".to_owned());
         if rustix::process::geteuid().is_root() {
             flags.push("--no-sandbox".to_owned());
@@ -66,12 +66,12 @@ impl Session {
         Ok(Self { namespace: namespace.to_owned(), port, id, _driver: driver })
     }
 
-    /// A command of the session.
+    /// Sends a WebDriver command in this session.
     pub fn post(&self, command: &str, body: &Value) -> Result<Value> {
         request(&self.namespace, self.port, "POST", &format!("/session/{}/{command}", self.id), body)
     }
 
-    /// A command of Chromium's DevTools protocol.
+    /// Sends a command of Chromium's DevTools protocol.
     pub fn devtools(&self, command: &str, parameters: &Value) -> Result<Value> {
         self.post("goog/cdp/execute", &json!({"cmd": command, "params": parameters}))
     }
