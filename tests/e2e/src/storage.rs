@@ -1,4 +1,4 @@
-//! Disks behind units that hang, fill up or fail.
+//! Tests of backing stores that hang, fill up or fail.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -52,7 +52,7 @@ impl Drop for Loop {
     }
 }
 
-/// A file system that can be frozen: it then answers no write, as a disk that hangs. Thawed and unmounted when dropped.
+/// A file system that can be frozen to block all writes, like a hung disk. It is thawed and unmounted on drop.
 struct Freezer {
     at: PathBuf,
     frozen: bool,
@@ -89,13 +89,14 @@ impl Drop for Freezer {
     }
 }
 
-/// A disk that says it has 64 MiB, and has room for fewer: the device, the file behind it, and the file system of that.
+/// Creates a 64 MiB disk with only `room_mib` of space behind it. Returns the device, its backing file and that file's file
+/// system.
 fn cramped(world: &World, name: &str, room_mib: u32) -> Result<(Loop, PathBuf, Tmpfs)> {
     let small = Tmpfs::mount(&world.scratch.join(name).join("small"), room_mib)?;
     let file = small.at().join("disk");
     sparse_file(&file, 64 * MIB as u64)?;
     let device = Loop::on(&file)?;
-    // A loop device calls a write done that found room for a part of it. A page has no parts.
+    // A loop device reports success for a write that only partly fits. Limit requests to one page, which cannot fit partly.
     std::fs::write(device.limit_file(), "4")?;
     Ok((device, file, small))
 }
@@ -149,7 +150,7 @@ fn full(world: &World) -> Result<()> {
     };
     write_all(&mut client)?;
     (0..3).try_for_each(|_| fails(&mut client, "of data that are lost"))?;
-    // Who takes the unit offline and back knows of it.
+    // Taking the LUN offline and back online acknowledges the loss.
     let update = ["--mode", "logicalunit", "--op", "update", "--tid", "1", "--lun", "1", "--params"];
     for state in ["online=0", "online=1"] {
         target.admin(&[&update[..], &[state]].concat())?;
@@ -169,7 +170,7 @@ fn full(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// One reactor thread serves a file on a frozen file system, a device that lies on it, and a file elsewhere.
+/// One reactor thread serves a file on a frozen file system, a loop device on that file system, and a healthy file.
 fn hangs(world: &World) -> Result<()> {
     let dir = world.scratch.join("hangs");
     let memory = Tmpfs::mount(&dir.join("memory"), 128)?;
@@ -226,7 +227,7 @@ fn zeroes(world: &World) -> Result<()> {
     std::fs::write(&file, vec![0x5a; 4 * MIB])?;
     let _target = world.target_on("zeroes-target", &[portal(TARGET)], &file, "")?;
     let mut client = login(world, 430, 1)?;
-    // WRITE SAME(10), 3 MiB from the first MiB on.
+    // WRITE SAME(10) of 3 MiB at offset 1 MiB.
     client.command(1, &rw(0x41, 2048, 6144, 0), &[0; 512], 0)?.good()?;
     let found = std::fs::read(&file)?;
     let (head, rest) = found.split_at(MIB);
@@ -234,7 +235,7 @@ fn zeroes(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// The daemon must not wait for a device that it serves itself.
+/// The daemon must not deadlock on a device that it serves itself.
 fn on_itself(world: &World) -> Result<()> {
     let node = world.node("on-itself")?;
     let attach = |path: &Path| -> Result<PathBuf> {
@@ -249,7 +250,7 @@ fn on_itself(world: &World) -> Result<()> {
     std::fs::write(mounted.at.join("inner"), vec![1; 32 * MIB])?;
     Run::new("sync").arg("-f").arg(&mounted.at).success()?;
     let inner = attach(&mounted.at.join("inner"))?;
-    // Nothing of it is in memory: to write half a page, the daemon has to read from itself.
+    // Drop the cached pages, so that writing part of a page makes the daemon read from its own device.
     fadvise(File::open(mounted.at.join("inner"))?, 0, None, Advice::DontNeed)?;
     for seek in ["4001", "40001", "60001"] {
         let write = ["if=/dev/zero", "bs=512", "count=1", "oflag=direct"];

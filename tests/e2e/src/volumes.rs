@@ -1,4 +1,4 @@
-//! A LUN on a logical volume that changes under its initiator: it grows, has a snapshot for a while, and moves to another disk.
+//! Tests of a LUN on a logical volume that is extended, snapshotted and moved to another disk while an initiator uses it.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -15,18 +15,18 @@ use crate::daemon::{IQN, World};
 use crate::initiator::load::{KernelLog, Load};
 
 const PORTAL: &str = "10.77.0.1:3260";
-/// Losses are noticed within seconds, and waited out.
+/// Session settings that detect a lost connection within seconds and wait for it to return.
 const SESSION: [(&str, &str); 3] = [
     ("node.conn[0].timeo.noop_out_interval", "1"),
     ("node.conn[0].timeo.noop_out_timeout", "2"),
     ("node.session.timeo.replacement_timeout", "120"),
 ];
-/// Of the volume, at first and later. The load has less than both.
+/// The volume's size before and after it is extended. The load uses less than either.
 const MIB: [u64; 2] = [256, 320];
 const DISK_MIB: u64 = 512;
 /// The timeout of a command or a change. A move competes with fio and with other tests for the CPU.
 const PATIENCE: Duration = Duration::from_secs(240);
-/// Moves that may be over before the daemon is killed.
+/// The number of attempts, because a move may finish before the daemon is killed.
 const TRIES: usize = 8;
 
 /// Registers the cases.
@@ -42,7 +42,7 @@ pub fn register(registry: &mut Registry<'_, '_>) {
     registry.add_on_two_hosts("smoke::volumes", copies);
 }
 
-/// A node with a group of two disks, and a target on a volume of it.
+/// A node with a volume group of two disks, and a target on one of its volumes.
 struct Storage {
     node: Node,
     disks: [PathBuf; 2],
@@ -55,7 +55,7 @@ impl Storage {
         for folder in [&etc.join("tgt"), &etc.join("lvm"), &folder] {
             std::fs::create_dir_all(folder)?;
         }
-        // A target that tgtadm fills.
+        // Start with an empty target, which tgtadm configures.
         std::fs::write(etc.join("tgt/targets.conf"), "")?;
         std::fs::write(
             etc.join("lvm/lvm.conf"),
@@ -78,7 +78,7 @@ impl Storage {
         Ok(storage)
     }
 
-    /// A command that has to succeed without a complaint; what it prints.
+    /// Runs a command that must succeed with an empty stderr, and returns its stdout.
     fn ok(&self, line: &str) -> Result<String> {
         let mut words = line.split_whitespace();
         let said =
@@ -87,14 +87,15 @@ impl Storage {
         Ok(said.stdout)
     }
 
-    /// The disks that the volume lies on, with that of a move that is not over.
+    /// Returns the disks that the volume occupies, including the destination of an unfinished move, and whether a move is
+    /// running.
     fn places(&self) -> Result<(Vec<&PathBuf>, bool)> {
         let said = self.ok("lvs -a --noheadings --segments -o lv_name,devices data")?;
         let places = self.disks.iter().filter(|disk| said.contains(&format!("{}(", disk.display())));
         Ok((places.collect(), said.contains("pvmove")))
     }
 
-    /// Waits until the volume lies on one disk alone.
+    /// Waits until the volume is entirely on the given disk.
     fn moved_to(&self, disk: usize) -> Result<()> {
         let mut last = None;
         let found = until(PATIENCE, "the volume is on its new disk", || {
@@ -142,7 +143,7 @@ impl User {
         Ok(User { node, disk, log, load })
     }
 
-    /// Waits for the load's end: nothing failed, and nothing differs. Then all of the disk can be used.
+    /// Stops the load and asserts that no I/O or verification failed. Then checks that the whole disk is usable.
     fn finish(self, load_seconds: u64, mib: u64) -> Result<()> {
         let User { node, disk, log, load } = self;
         load.end_after(load_seconds)?;
@@ -184,7 +185,7 @@ fn killed(world: &World, load_seconds: u64) -> Result<()> {
         user.load.goes_on()?;
         storage.ok(&format!("pvmove -b {}", storage.disks[from].display()))?;
         storage.node.kill()?;
-        // As the disks have it, which is all that there is now.
+        // This reads the on-disk metadata, which is the only state while the daemon is down.
         let (_, is_moving) = storage.places()?;
         storage.node.launch()?;
         storage.moved_to(1 - from)?;
@@ -196,7 +197,7 @@ fn killed(world: &World, load_seconds: u64) -> Result<()> {
     anyhow::bail!("each of {TRIES} moves was over before the daemon could be killed")
 }
 
-/// A block device of a volume, by the name that lvm2 gives it.
+/// Attaches a volume and returns its block device under the name that lvm2 uses.
 fn attach(storage: &Storage, volume: &str) -> Result<PathBuf> {
     let name = format!("/dev/data/{volume}");
     let device = storage.node.plinth(&["attach", &name])?.success()?.stdout;
@@ -227,7 +228,7 @@ fn grows(world: &World) -> Result<()> {
     let said =
         storage.node.command("lvcreate").args("-V 32M -n thin --thinpool data/pool".split(' ')).success()?;
     ensure!(!said.stderr.contains("protection"), "{}", said.stderr);
-    // Who writes more than there is waits until there is more.
+    // A write that exceeds the pool's free space waits until the pool has been extended.
     let (thin, mut pattern) = (attach(&storage, "thin")?, Pattern::new(2));
     pattern.write(&thin, 20)?;
     pattern.compare(&thin, 20)?;
@@ -259,7 +260,7 @@ fn copies(world: &World) -> Result<()> {
     storage.ok("lvcreate -y --type raid1 --nosync -L 8M -n two data")?;
     pattern.write(&attach(&storage, "two")?, 8)?;
     storage.ok("lvchange -an data/two")?;
-    // The second image lies behind its log, at the start of the empty disk.
+    // The second image follows its metadata at the start of the empty disk.
     std::fs::File::options().write(true).open(&storage.disks[1])?.write_all_at(&[0; 4096], 6 << 20)?;
     storage.ok("lvchange -ay data/two")?;
     is_in_sync()?;

@@ -1,4 +1,4 @@
-//! A thread that works until it is told to end.
+//! A thread that works until it is told to stop.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,14 +6,14 @@ use std::thread::JoinHandle;
 
 use anyhow::{Context, Result, anyhow};
 
-/// See the module. It has the network of the thread that starts it, and ends when dropped.
+/// A worker thread, which inherits the network namespace of the thread that starts it and stops on drop.
 pub struct Worker<T> {
     ends: Arc<AtomicBool>,
     thread: Option<JoinHandle<Result<T>>>,
 }
 
 impl<T: Send + 'static> Worker<T> {
-    /// Does `step`, which is short, again and again.
+    /// Starts a thread that calls `step` repeatedly. Each call should be short.
     pub fn start(mut state: T, mut step: impl FnMut(&mut T) -> Result<()> + Send + 'static) -> Worker<T> {
         let ends = Arc::new(AtomicBool::new(false));
         let told = ends.clone();
@@ -28,7 +28,7 @@ impl<T: Send + 'static> Worker<T> {
 }
 
 impl<T> Worker<T> {
-    /// Ends it, and gives what its steps have made.
+    /// Stops the thread and returns its state.
     pub fn finish(&mut self) -> Result<T> {
         self.ends.store(true, Ordering::Relaxed);
         self.thread.take().context("it has ended before")?.join().map_err(|_| anyhow!("a thread panicked"))?

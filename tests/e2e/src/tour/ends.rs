@@ -1,4 +1,4 @@
-//! However a demo ends, nothing stays; and what it does not begin.
+//! Tests that a demo leaves nothing behind however it ends, and that it refuses invalid requests.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use testkit::wait::until;
 
 use super::rig::{Demo, Desk, PATIENCE};
 
-/// While machines boot, while their daemons meet, and while services start.
+/// The steps at which hosts boot, daemons form the cluster, and services start.
 const SOME_STEPS: [usize; 3] = [1, 8, 13];
 const BARE: [&str; 2] = ["2", "--bare"];
 
@@ -29,14 +29,14 @@ pub fn interrupted(scratch: &Path, at_main_steps: bool) -> Result<()> {
     Ok(())
 }
 
-/// A loop device, for as long as it is the same one.
+/// A loop device, identified by its disk sequence number so that reuse of the device is detected.
 struct Loop {
     sys: PathBuf,
     sequence: String,
 }
 
 impl Loop {
-    /// Has a machine write to a file system on a device of its daemon, without an end.
+    /// Makes a host write endlessly to a file system on a device that its daemon serves.
     fn busy_on(demo: &Demo, machine: &str) -> Result<Loop> {
         let commands = "plinthd; truncate -s 32M /srv/disk; device=$(plinth attach /srv/disk --backend fuse)
             mkfs.ext4 -qF $device; mount $device /mnt
@@ -88,7 +88,7 @@ pub fn killed(scratch: &Path) -> Result<()> {
 
 pub fn side_by_side(scratch: &Path) -> Result<()> {
     let desk = Desk::make(scratch)?;
-    // The second one's name is too long for the path of a socket.
+    // The second demo's name is too long for a socket path.
     let long = "b".repeat(120);
     let (one, other) = (Demo::launch(&desk, "a", &["2"])?, Demo::launch(&desk, &long, &["2"])?);
     let (one, mut other) = (one.ready()?, other.ready()?);
@@ -116,7 +116,7 @@ pub fn refusals(scratch: &Path) -> Result<()> {
     refuses(demo("--cluster 1"), 2, "2..=16")?;
     refuses(demo("--print"), 2, "--cluster")?;
     refuses(demo("kill web1"), 20, "no cluster runs in plinth-demo")?;
-    // In a namespace of users without a map, it is nobody.
+    // In a user namespace without an ID map, the command runs as `nobody`.
     refuses(desk.command("unshare").args("--user plinth demo --cluster".split(' ')), 1, "with sudo")?;
     let without =
         "mount --bind /dev/null \"$(command -v nft)\"; mount -t tmpfs none /dev/net; plinth demo --cluster";

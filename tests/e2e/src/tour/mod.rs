@@ -1,4 +1,4 @@
-//! `plinth demo --cluster`: the tour as it is written, the script that the demo prints, and the ways in which it ends.
+//! Tests of `plinth demo --cluster`: the documented tour, the script that the demo prints, and the ways in which it ends.
 
 mod ends;
 mod rig;
@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 pub use rig::{Demo, Desk, Status};
 
 const TOUR: &str = include_str!("../../../../docs/start/tour.md");
-/// Stands between what two commands print.
+/// Separates the output of two commands.
 const MARK: &str = "-- the next command --\n";
 
 /// Registers the cases.
@@ -31,7 +31,7 @@ pub fn register(registry: &mut Registry<'_, '_>) {
     registry.add("e2e::tour::two_nodes_survive_one_death", two).timeout(LONG_TIMEOUT);
 }
 
-/// One shell gets all commands, as from a reader. Whatever goes wrong, it takes its demo along.
+/// Runs all commands in one shell, as a reader would. The shell stops its demo on exit, whatever goes wrong.
 fn tour(scratch: &Path) -> Result<()> {
     let (desk, all) = (Desk::make(scratch)?, text::typed(TOUR));
     ensure!(all.len() > 20, "the tour has only {} commands", all.len());
@@ -53,7 +53,7 @@ fn tour(scratch: &Path) -> Result<()> {
     desk.is_clean("plinth-demo")
 }
 
-/// Asks the web site until each of `nodes` has answered; all requests have to succeed.
+/// Requests the web site until each of `nodes` has responded. Every request must succeed.
 fn all_answer(demo: &Demo, site: &str, nodes: &[&str]) -> Result<()> {
     let mut pages = String::new();
     testkit::wait::until(rig::PATIENCE, &format!("{nodes:?} answer"), || {
@@ -62,7 +62,7 @@ fn all_answer(demo: &Demo, site: &str, nodes: &[&str]) -> Result<()> {
     })
 }
 
-/// With other addresses than those that it has by itself.
+/// Runs the printed script with non-default addresses.
 fn printed(scratch: &Path) -> Result<()> {
     let desk = Desk::make(scratch)?;
     desk.command("ip").args("route add blackhole 10.77.0.0/23".split(' ')).success()?;

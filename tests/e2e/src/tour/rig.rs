@@ -1,4 +1,4 @@
-//! `plinth demo --cluster` for tests, started in a network namespace that stands for the user's machine.
+//! Runs `plinth demo --cluster` for tests, in a network namespace that represents the user's host.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use testkit::command::{Guard, Run};
 use testkit::netns::Namespace;
 use testkit::wait::until;
 
-/// How long anything may take that has to happen. Nothing is measured by it.
+/// The timeout for anything that must eventually happen. It is not a performance limit.
 pub const PATIENCE: Duration = Duration::from_secs(240);
 
-/// The user's machine: a namespace with nothing but its loopback, and a folder to work in.
+/// The user's host: a namespace with only a loopback interface, and a working directory.
 pub struct Desk {
     pub namespace: Namespace,
     dir: tempfile::TempDir,
@@ -35,23 +35,23 @@ impl Desk {
         self.dir.path()
     }
 
-    /// A program there, which finds our `plinth` and knows no proxy.
+    /// Builds a command on this host, with the `plinth` under test in its PATH and no proxy settings.
     pub fn command(&self, program: &str) -> Run {
         let path = format!("PATH={}/bin:/usr/sbin:/usr/bin:/sbin:/bin", self.dir().display());
         let run = Run::new("nsenter").arg(format!("--net=/run/netns/{}", self.namespace.name()));
         run.args(["env", "-i", &path, program]).dir(self.dir()).limit(PATIENCE)
     }
 
-    /// What a URL has, and how that went.
+    /// Fetches a URL and returns its body.
     pub fn get(&self, url: &str) -> Result<String> {
         Ok(self.command("curl").args(["-fsS", "-m", "60", url]).success()?.stdout)
     }
 
-    /// What a demo in the folder `name` has left: its files and its machines.
+    /// Lists what a demo in the directory `name` has left behind: its files and its hosts' processes.
     pub fn left_of(&self, name: &str) -> Result<Vec<String>> {
         let dir = self.dir().canonicalize()?.join(name);
         let mut left = Vec::from_iter(dir.exists().then(|| "its folder".to_owned()));
-        // What a machine's namespaces hang on has its folder among its arguments, and ends last.
+        // The process that holds a host's namespaces has the host's directory among its arguments, and exits last.
         let machines = format!("{}/cluster/", dir.display());
         for process in std::fs::read_dir("/proc")?.flatten() {
             let words = std::fs::read(process.path().join("cmdline")).unwrap_or_default();
@@ -62,14 +62,14 @@ impl Desk {
         Ok(left)
     }
 
-    /// Those that demos have made.
+    /// Lists the network interfaces that demos have created.
     pub fn interfaces(&self) -> Result<Vec<String>> {
         let all = self.command("ip").args(["-brief", "link"]).success()?.stdout;
         let names = all.lines().filter_map(|line| line.split([' ', '@']).next());
         Ok(names.filter(|name| name.starts_with("plinth")).map(str::to_owned).collect())
     }
 
-    /// Demands that nothing is left of the only demo.
+    /// Asserts that nothing is left of the only demo.
     pub fn is_clean(&self, name: &str) -> Result<()> {
         let left = [self.left_of(name)?, self.interfaces()?].concat();
         ensure!(left.is_empty(), "the demo has left {left:?}");
@@ -77,17 +77,17 @@ impl Desk {
     }
 }
 
-/// Of `plinth demo status --json`.
+/// The output of `plinth demo status --json`.
 #[derive(Debug, Deserialize)]
 pub struct Status {
-    /// The web site's.
+    /// The web site's address.
     pub address: Ipv4Addr,
-    /// Of the page.
+    /// The user name for the web UI.
     pub user: String,
     pub password: String,
-    /// san1, web1, web2 ...
+    /// The hosts: san1, web1, web2 and so on.
     pub machines: Vec<Machine>,
-    /// Who has the web site's address.
+    /// The nodes that hold the web site's address.
     pub directors: Vec<String>,
     pub problems: Vec<String>,
 }
@@ -96,27 +96,27 @@ pub struct Status {
 pub struct Machine {
     pub name: String,
     pub address: Ipv4Addr,
-    /// Its page's URL.
+    /// The URL of the host's web UI.
     pub page: String,
     pub metrics: SocketAddr,
 }
 
-/// A demo that runs. Dropped, it is stopped.
+/// A running demo, which is stopped on drop.
 pub struct Demo {
-    /// Where its addresses are reached.
+    /// The host from which the demo's addresses are reachable.
     pub desk: Arc<Desk>,
-    /// Its folder on the desk.
+    /// The demo's directory on that host.
     pub name: String,
     process: Guard,
 }
 
 impl Demo {
-    /// One of `nodes` on a desk of its own; returns when all is well.
+    /// Starts a demo of `nodes` nodes on its own host, and waits until it is healthy.
     pub fn start(scratch: &Path, nodes: u8) -> Result<Demo> {
         Demo::launch(&Desk::make(scratch)?, "demo", &[&nodes.to_string()])?.ready()
     }
 
-    /// Starts one with these words after `--cluster`, and does not wait.
+    /// Starts a demo with the arguments `words` after `--cluster`, without waiting.
     pub fn launch(desk: &Arc<Desk>, name: &str, words: &[&str]) -> Result<Demo> {
         let log = desk.dir().join(format!("{name}.log"));
         std::fs::write(&log, "")?;
@@ -134,7 +134,7 @@ impl Demo {
         self.desk.dir().join(format!("{}.log", self.name))
     }
 
-    /// Waits until it has printed these words.
+    /// Waits until the demo has printed `words`.
     pub fn says(&mut self, words: &str) -> Result<()> {
         let said = until(PATIENCE, &format!("the demo says {words:?}"), || {
             let runs = self.process.runs();
@@ -145,12 +145,12 @@ impl Demo {
         said.with_context(|| tail(&self.log(), 40))
     }
 
-    /// `plinth demo` with these words.
+    /// Builds a `plinth demo` command with the arguments `words`.
     pub fn verb(&self, words: &str) -> Run {
         self.desk.command("plinth").args(["demo", "--dir", &self.name]).args(words.split(' '))
     }
 
-    /// A command of the shell on a machine.
+    /// Builds a shell command on one of the demo's hosts.
     pub fn on(&self, machine: &str, command: &str) -> Run {
         self.verb(&format!("on {machine} sh -ec")).arg(command)
     }
@@ -160,12 +160,12 @@ impl Demo {
         serde_json::from_str(&said.stdout).with_context(|| said.text())
     }
 
-    /// Waits until all is as it should be.
+    /// Waits until the demo is healthy.
     pub fn well(&self) -> Result<()> {
         self.verb("status --wait 180").success().map(drop)
     }
 
-    /// Sends it a signal, and waits for its end; gives its exit code.
+    /// Sends the demo a signal, waits for it to exit, and returns its exit code.
     pub fn signal(&mut self, signal: Signal) -> Result<Option<i32>> {
         ensure!(self.process.runs(), "the demo has ended: {}", tail(&self.log(), 40));
         kill_process(Pid::from_raw(self.process.pid().cast_signed()).context("no process")?, signal)?;

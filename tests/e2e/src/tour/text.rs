@@ -1,4 +1,4 @@
-//! The blocks of docs/start/tour.md: commands behind `$ `, each with what it prints.
+//! Parses the blocks of docs/start/tour.md into commands, which follow `$ `, and their expected output.
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Typed<'a> {

@@ -1,4 +1,4 @@
-//! What goes wrong, as a [`Schedule`](super::Schedule) says it.
+//! Injects the faults that a [`Schedule`](super::Schedule) lists.
 
 use std::time::Duration;
 
@@ -11,16 +11,16 @@ use super::schedule::{Accident, Kind};
 use super::{Cluster, MS, S, What};
 use crate::{Failure, fail};
 
-/// Until those who are left have the quorum disk, and go on.
+/// The time that the survivors have to acquire the quorum disk and continue.
 const GRIEF: u64 = 30 * S;
 
 impl Cluster {
-    /// Whom it happens to: a schedule may have been written for a larger cluster.
+    /// Returns the node if it exists, because a schedule may have been written for a larger cluster.
     fn whom(&self, number: u32) -> Option<NodeId> {
         Some(NodeId(number)).filter(|id| self.machines.contains_key(id))
     }
 
-    /// One accident happens.
+    /// Injects one fault.
     pub(super) fn accident(&mut self, accident: &Accident) {
         let Accident { kind, node, what, ms, .. } = *accident;
         let Some(node) = self.whom(node.0) else { return };
@@ -90,7 +90,7 @@ impl Cluster {
     fn leave(&mut self, node: NodeId, rest: u64) {
         let runs = self.machines[&node].node.is_some();
         if runs && self.machines[&node].paused <= self.now() {
-            // Whatever it had is given up before.
+            // The node releases everything it holds before it leaves.
             let machine = self.machine(node);
             (machine.stops, machine.rest) = (true, rest.max(QUIET));
             let incarnation = machine.incarnation;
@@ -109,7 +109,7 @@ impl Cluster {
         self.calm_replicas();
     }
 
-    /// One does not reach the other any more.
+    /// Cuts the link from one node to another.
     pub(super) fn cut(&mut self, from: NodeId, to: NodeId) {
         self.net.cut(self.time.now(), from, to);
     }
@@ -148,7 +148,7 @@ impl Cluster {
         }
     }
 
-    /// Everything works again, and everybody is there.
+    /// Ends all faults and boots all nodes that are down.
     pub(super) fn make_peace(&mut self) {
         self.calm();
         self.bad = None;
@@ -162,7 +162,7 @@ impl Cluster {
         }
     }
 
-    /// A node dies for good, and the quorum disk lets the others go on, also where one is left.
+    /// Kills a node permanently. The quorum disk must let the others continue, even if only one is left.
     pub(super) fn bury(&mut self, node: NodeId) -> Result<(), Failure> {
         let Some(node) = self.whom(node.0) else { return Ok(()) };
         self.crash(node);
@@ -179,7 +179,7 @@ impl Cluster {
         self.talk_for(S)
     }
 
-    /// I14: one node dies; how long do the others need?
+    /// I14: kills one node and checks that the others continue within the failover budget.
     pub(super) fn lose_one(&mut self, node: NodeId) -> Result<(), Failure> {
         let Some(node) = self.whom(node.0) else { return Ok(()) };
         self.crash(node);
@@ -187,14 +187,14 @@ impl Cluster {
         let left: Vec<NodeId> = self.ids().into_iter().filter(|&n| n != node).collect();
         let timing = left.first().and_then(|id| self.machines[id].node.as_ref()).map(Node::timing);
         let Some(timing) = timing else { fail!("nobody is left") };
-        // Clocks differ by one percent at most. One of two goes on once it has fenced the other one.
+        // Clock rates differ by at most one percent. In a two-node cluster, the survivor continues only after fencing its peer.
         let view = timing.budget().view().as_nanos() as u64 * 101 / 100;
         let fencing = if left.len() == 1 { 8 * S } else { 0 };
         let end = self.now() + view + fencing;
         let goes_on = |c: &Cluster| {
             left.iter().all(|id| {
                 let n = c.machines[id].node.as_ref().filter(|n| n.is_active());
-                // It may be back already.
+                // The dead node may already have rejoined.
                 let without = |v: &View| v.member(node).is_none_or(|m| m.incarnation.0 > died);
                 n.and_then(Node::view).is_some_and(|v| v.quorate && without(v))
             })

@@ -1,5 +1,4 @@
-//! What must hold in a cluster, whatever happens (the numbers are those of the invariants in the module text of
-//! [`super`]).
+//! The invariants that must hold in a cluster under any faults. The numbers refer to the table in [`super`].
 
 use std::collections::BTreeMap;
 
@@ -8,31 +7,33 @@ use ha_node::{Standing, View};
 
 use crate::{Failure, fail};
 
-/// A view, and the life of who proposed it: one that was set up anew begins to count from the start.
+/// A view ID and its proposer's incarnation, because a reinstalled node restarts its epoch count.
 type Key = (ViewId, Option<Incarnation>);
 
 fn key(view: &View) -> Key {
     (view.id, view.member(NodeId(view.id.proposer)).map(|m| m.incarnation))
 }
 
-/// Everything that nodes said they saw.
+/// The views and messages that the nodes have reported.
 #[derive(Debug, Default)]
 pub(super) struct Checks {
     views: BTreeMap<Key, View>,
     /// The last quorate view.
     quorate: Option<Key>,
     highest: BTreeMap<NodeId, Epoch>,
-    /// All messages in the order in which somebody first got them.
+    /// All messages, in the order in which any node first received them.
     order: Vec<u64>,
     places: BTreeMap<u64, usize>,
-    /// How far each node is; none before its first message in a life.
+    /// Each node's position in that order. A node has none before the first message of its incarnation.
     cursors: BTreeMap<NodeId, usize>,
-    /// What newcomers got before anybody else did: there may be messages before those that only the others get.
+    /// Messages that joining nodes received first. Their position is unknown, because earlier messages may reach only the other
+    /// nodes.
     floating: BTreeMap<NodeId, Vec<u64>>,
 }
 
 impl Checks {
-    /// I1, I7: a node installed a view. `froze`: its clock stood still for a while. `lives`: who runs.
+    /// I1, I7: checks a view that a node installed. `froze` means its clock was stopped for a while, and `lives` lists the
+    /// running nodes.
     pub fn viewed(
         &mut self,
         node: NodeId,
@@ -50,8 +51,8 @@ impl Checks {
         if same != view {
             fail!("node {node}: view {} is another one than elsewhere", view.id);
         }
-        // No clock tells a node that the others went on while its own stood still. They have fenced it before they take anything
-        // over, which [`super::devices`] checks.
+        // A node whose clock was stopped cannot know that the others continued without it. They fence it before they take
+        // anything over, which [`super::devices`] checks.
         let later = self.quorate.filter(|(last, _)| last.epoch > epoch);
         let out = later.is_some_and(|id| self.views[&id].member(node).is_none());
         if view.quorate && first && !(froze && out) { self.quorate(view, lives) } else { Ok(()) }
@@ -60,7 +61,7 @@ impl Checks {
     fn quorate(&mut self, view: &View, lives: &[(NodeId, Incarnation)]) -> Result<(), Failure> {
         let before = self.quorate.and_then(|id| self.views.get(&id));
         if let Some(last) = before.filter(|last| last.id.epoch >= view.id.epoch) {
-            // Of two nodes, one outlives the other, and does not know what that saw.
+            // In a two-node cluster, a node that outlives its peer may start again without knowing the peer's last view.
             let begins = view.members.len() == 1 && view.members[0].standing == Standing::Fresh;
             let over = last.members.iter().all(|m| !lives.contains(&(m.id, m.incarnation)));
             if !(begins && over) {
@@ -82,7 +83,7 @@ impl Checks {
         Ok(())
     }
 
-    /// I7: a node got a message.
+    /// I7: checks a message that a node received.
     pub fn delivered(&mut self, node: NodeId, message: u64) -> Result<(), Failure> {
         if self.cursors.contains_key(&node) {
             self.place(node, message)?;
@@ -92,7 +93,7 @@ impl Checks {
         for node in self.floating.keys().copied().collect::<Vec<_>>() {
             let all = &self.floating[&node];
             let known = all.iter().enumerate().find_map(|(n, m)| Some((n, *self.places.get(m)?)));
-            // Where nobody else is left to say what was before, this is the beginning.
+            // If no other node is left to establish what came before, the order starts here.
             let known = known.or_else(|| self.cursors.is_empty().then_some((0, self.order.len())));
             if let Some((first, start)) = known {
                 self.cursors.insert(node, start);
@@ -104,7 +105,7 @@ impl Checks {
         Ok(())
     }
 
-    /// The next message of a node is the next one of all.
+    /// Checks that a node's next message is the next one in the global order.
     fn place(&mut self, node: NodeId, message: u64) -> Result<(), Failure> {
         let end = self.order.len();
         let place = *self.places.entry(message).or_insert(end);
@@ -117,18 +118,18 @@ impl Checks {
         Ok(())
     }
 
-    /// The node has no state any more.
+    /// Forgets the position of a node that has lost its state.
     pub fn forget(&mut self, node: NodeId) {
         self.cursors.remove(&node);
         self.floating.remove(&node);
     }
 
-    /// The node was set up anew, and knows no epoch.
+    /// Forgets the epoch of a node that was reinstalled.
     pub fn renew(&mut self, node: NodeId) {
         self.highest.remove(&node);
     }
 
-    /// Whether the node got the message.
+    /// Whether the node received the message.
     pub fn has(&self, node: NodeId, message: u64) -> bool {
         let place = self.places.get(&message);
         place.is_some_and(|p| self.cursors.get(&node).is_some_and(|next| next > p))

@@ -1,5 +1,5 @@
-//! cluster.conf: how machines keep it, who changes it, and what must hold (I10): a node's version grows, a version has one text,
-//! and what was refused is valid nowhere.
+//! Simulates storing and changing cluster.conf, and checks I10: a node's version never decreases, each version has one text, and
+//! no node uses a refused text.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,7 +10,7 @@ use ha_node::{Addresses, Change, ConfigurationJob, File, Node, Objection, Work};
 use super::{Cluster, MS, Mutation, What, machine};
 use crate::{Failure, fail};
 
-/// A machine's cluster.conf, with what is on its way there.
+/// A host's cluster.conf and the pending writes to it.
 #[derive(Debug)]
 pub(super) struct Files {
     pub file: File,
@@ -38,7 +38,7 @@ impl Files {
         }
     }
 
-    /// Of what was on its way, the first `arrived` have arrived; of an installation perhaps the file alone.
+    /// Applies only the first `arrived` pending jobs. An installation may persist the file without its record.
     pub fn crash(&mut self, arrived: usize) {
         for job in std::mem::take(&mut self.jobs).iter().take(arrived) {
             let record = self.file.record.clone();
@@ -51,14 +51,14 @@ impl Files {
     }
 }
 
-/// Everything that was agreed to, and everything that was not.
+/// All configuration texts that were accepted or refused.
 #[derive(Debug, Default)]
 pub(super) struct Texts {
     valid: BTreeMap<u64, String>,
     refused: BTreeSet<String>,
-    /// The version that each node goes by.
+    /// The version that each node uses.
     present: BTreeMap<NodeId, u64>,
-    /// What was asked for, by node and its life, in the order of the tickets.
+    /// The proposed texts by node and incarnation, in ticket order.
     asked: BTreeMap<(NodeId, u64), Vec<String>>,
     count: u64,
 }
@@ -88,7 +88,7 @@ impl Texts {
 }
 
 impl Cluster {
-    /// A node wants another configuration, and perhaps a second one does at the same time.
+    /// Makes a node propose a new configuration, and possibly a second node concurrently.
     pub(super) fn change_text(&mut self, node: NodeId, other: u32, dice: u32) {
         self.ask_for_another(node, dice as usize);
         if let Some(other) = self.ids().into_iter().find(|id| id.0 == other) {
@@ -102,14 +102,15 @@ impl Cluster {
         let mut conf = node.conf().clone();
         conf.version += 1 + dice as u64 % 2;
         let n = dice / 8 % conf.nodes.len();
-        // Where the one that forgets everything has the votes of all others, they wait for a person.
+        // Leave the votes of the node that gets reinstalled alone. If it had as many as all others, they would wait for an
+        // operator.
         let forgets = self.scenario.renewals && n == conf.nodes.len() - 1;
         if !conf.cman.two_node && dice % 4 < 2 && !forgets {
             conf.nodes[n].votes = 1 + dice as u32 / 4 % 2;
         }
         self.texts.count += 1;
         let text = format!("{}<!-- {} -->\n", ha_conf::write(&conf), self.texts.count);
-        // Tickets count from 1 in each life.
+        // Tickets start at 1 in each incarnation.
         self.texts.asked.entry((id, machine.incarnation)).or_default().push(text.clone());
         self.note("configure", &[u64::from(id.0), conf.version, self.texts.count]);
         self.with(id, |n, cx| n.propose(cx, text));
@@ -129,7 +130,7 @@ impl Cluster {
         self.push(after + waiting * 5 * MS, What::Configured { node: id, incarnation });
     }
 
-    /// The oldest job of a machine is done, or fails.
+    /// Completes or fails a host's oldest configuration job.
     pub(super) fn configured(&mut self, id: NodeId) {
         let (full, paths) = (self.random.below(40) == 0, self.paths);
         let Some(job) = self.machine(id).files.jobs.pop_front() else { return };
@@ -145,7 +146,7 @@ impl Cluster {
         self.with(id, |n, cx| n.configured(cx, job.number, result));
     }
 
-    /// Who asked hears the end: all members of its view have it, or nobody ever will.
+    /// Checks the result given to a proposer: either all members of its view have the text, or no node ever will.
     pub(super) fn answered(&mut self, id: NodeId, ticket: u64, result: &Result<Change, Objection>) {
         let incarnation = self.machines[&id].incarnation;
         let kind = result.as_ref().map_or_else(|e| e.kind().len() as u64, |change| change.to << 8);
@@ -163,10 +164,10 @@ impl Cluster {
     }
 
     fn all_have(&self, id: NodeId, version: u64) -> Result<(), Failure> {
-        // Who comes with the next view gets the text before it takes part in anything.
+        // A node that joins in the next view receives the text before it participates.
         let view = self.machines[&id].told.as_ref();
         for member in view.into_iter().flat_map(|v| v.active()) {
-            // Who has to give its state up takes no part, and gets the text after that.
+            // A node that must discard its state does not participate, and receives the text afterwards.
             let active = self.machines[&member].node.as_ref().filter(|n| n.is_active());
             let has = active.map_or(u64::MAX, |n| n.conf().version);
             if has < version {
@@ -178,7 +179,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The node may go by another text now.
+    /// Checks whether the node has switched to another text.
     pub(super) fn look_at_text(&mut self, id: NodeId) {
         let Some(node) = &self.machines[&id].node else { return };
         let number = node.conf().version;

@@ -1,4 +1,5 @@
-//! What fences: the storage, which refuses lives, and power switches. Both may fail, hang and be late.
+//! Simulated fence devices: the storage, which refuses fenced incarnations, and power switches. Both can fail, hang or reply
+//! late.
 
 use std::collections::BTreeMap;
 
@@ -13,38 +14,38 @@ use crate::Failure;
 const CLUSTER: &str = "mycluster";
 const STORAGE: &str = "san";
 const POWER: &str = "ipmi";
-/// A write that the storage took is on the medium after so long.
+/// The maximum time for an accepted write to reach stable storage.
 pub(super) const MEDIUM: u64 = 20 * MS;
-/// After so long nothing is on its way of a node that began no write any more.
+/// The time after which a node that has stopped writing has no writes in flight.
 pub(super) const QUIET: u64 = MEDIUM + 2 * MS;
-/// Between the end of a node's power and the answer of its switch.
+/// The delay between a node's power loss and the switch's reply.
 const POWER_REST: u64 = 50 * MS;
 
-/// How a device is.
+/// The condition of a fence device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Mood {
     #[default]
     Works,
     Fails,
     Hangs,
-    /// It does it, and says so when nobody waits any more.
+    /// The device acts, but replies only after the request has timed out.
     Late,
 }
 
-/// See the module.
+/// The state of the storage and of the power switches.
 #[derive(Debug, Default)]
 pub(super) struct Devices {
     storage: Mood,
     power: Mood,
-    /// The last lives that the storage refuses.
+    /// The latest incarnations that the storage refuses.
     closed: Vec<Life>,
-    /// By node, until when writes that the storage took are on their way to the medium.
+    /// For each node, the time until which its accepted writes are in flight to stable storage.
     busy: BTreeMap<NodeId, u64>,
-    /// The last lives that somebody takes for harmless.
+    /// The latest incarnations that any node considers fenced.
     harmless: Vec<Life>,
 }
 
-/// Keeps one more; those that end with it need not be named any more.
+/// Adds `last` to the list, and removes the earlier incarnations that it covers.
 pub(super) fn keep(all: &mut Vec<Life>, last: Life) {
     all.retain(|l| !l.is_within(&last));
     all.push(last);
@@ -60,7 +61,7 @@ impl Devices {
         self.harmless.iter().any(|last| life.is_within(last))
     }
 
-    /// The storage has taken a write of a node, which is on the medium then.
+    /// Records that the storage accepted a write from `node` that is persisted at `until`.
     pub fn is_busy(&mut self, node: NodeId, until: u64) {
         let busy = self.busy.entry(node).or_default();
         *busy = until.max(*busy);
@@ -70,7 +71,7 @@ impl Devices {
         (self.storage, self.power) = (Mood::Works, Mood::Works);
     }
 
-    /// Of the storage, or of the power switches.
+    /// Sets the condition of the storage, or of the power switches.
     pub fn set(&mut self, storage: bool, mood: u32) {
         let mood = match mood {
             1 => Mood::Fails,
@@ -82,7 +83,7 @@ impl Devices {
     }
 }
 
-/// A cluster that is fenced by the storage, by power, or by the one and then the other.
+/// Returns the configuration of a cluster that is fenced by storage, by power, or by storage and then power.
 pub(super) fn configuration(n: u32, kind: u64, mutation: Option<Mutation>) -> ClusterConf {
     let agent = |name: &str| Parameters::from([("agent".to_owned(), name.to_owned())]);
     let devices = [(STORAGE.to_owned(), agent("fence_plinth")), (POWER.to_owned(), agent("fence_ipmilan"))];
@@ -113,10 +114,10 @@ pub(super) fn configuration(n: u32, kind: u64, mutation: Option<Mutation>) -> Cl
     }
 }
 
-/// What an administrator may set: votes, ties, delays.
+/// Randomizes the settings that an administrator may choose: votes, tie-breaking and delays.
 pub(super) fn vary(conf: &mut ClusterConf, scenario: &Scenario, random: &mut SeededRandom) {
     let n = conf.nodes.len();
-    // One node that is bad, forgets all or is left must not have the votes of all others.
+    // A single node that is faulty, is reinstalled or is left alone must not have as many votes as all others.
     let equal = scenario.one || scenario.last || scenario.renewals || scenario.story.is_some();
     if n > 2 && !equal && random.below(4) == 0 {
         conf.nodes.iter_mut().for_each(|node| node.votes = random.below(4) as u32);
@@ -124,7 +125,7 @@ pub(super) fn vary(conf: &mut ClusterConf, scenario: &Scenario, random: &mut See
     }
     let cman = &mut conf.cman;
     cman.auto_tie_breaker = n > 2 && random.below(4) == 0;
-    // cluster.conf has to be in order.
+    // The combination must be a valid cluster.conf.
     let waits = random.below(4) == 0 || cman.auto_tie_breaker && n % 2 == 1;
     cman.wait_for_all = waits.then_some(true);
     cman.lower_after_fence = (random.below(3) == 0).then_some(false);
@@ -136,12 +137,12 @@ pub(super) fn vary(conf: &mut ClusterConf, scenario: &Scenario, random: &mut See
 }
 
 impl Cluster {
-    /// Up to this start of a node, and this epoch.
+    /// Returns the bound that covers a node up to this incarnation and epoch.
     fn until(&self, node: NodeId, incarnation: Incarnation, epoch: Epoch) -> Life {
         Life { cluster: CLUSTER.into(), node, incarnation, epoch }
     }
 
-    /// The life of a node that uses the storage now.
+    /// Returns the node's incarnation that is currently using the storage.
     pub(super) fn life(&self, id: NodeId) -> Option<Life> {
         let machine = &self.machines[&id];
         machine.uses.map(|epoch| self.until(id, Incarnation(machine.incarnation), epoch))
@@ -168,14 +169,15 @@ impl Cluster {
         }
     }
 
-    /// A device does what it was asked for, and says so later.
+    /// A device performs the requested action, and replies later.
     pub(super) fn affect(&mut self, by: NodeId, incarnation: u64, run: &Run, answer: u64) {
         let (id, node) = (run.id, run.node);
         let storage = run.device == STORAGE;
         if storage && self.devices.refuses(&run.by) {
             let result = Err("this node is refused itself".to_owned());
             self.push(answer, What::Answer { node: by, incarnation, id, result });
-            // So it learns that the other one goes on, as from a write; the engine tells it after the answer.
+            // The refusal tells the node that its peer continues, as a refused write would. The engine reports it after the
+            // reply.
             self.push(answer + 1, What::Refused { node: by, incarnation, what: run.by.clone() });
             return;
         }
@@ -184,7 +186,7 @@ impl Cluster {
             return;
         }
         let on = matches!(run.verb, Verb::On);
-        // The storage answers when nothing of the node is on its way to the medium; a switch waits for the power to be gone.
+        // The storage replies when none of the node's writes is in flight. A switch waits until the power is off.
         let drains = storage && !on && self.mutation != Some(Mutation::SkipDrain);
         let busy =
             self.devices.busy.get(&node).filter(|_| drains).map_or(0, |&b| b.saturating_sub(self.now()));
@@ -205,7 +207,7 @@ impl Cluster {
             let after = 500 * MS + self.random.below(2 * S);
             self.push(after, What::Boot(node));
         } else {
-            // It came back, and was let in, while the one who asked for this knew that it had asked.
+            // Fail if the victim rejoined and was admitted while the requester knew of its own pending request.
             let asker = &self.machines[&by];
             let awake = asker.incarnation == incarnation && asker.paused <= self.now();
             let active = awake && asker.node.as_ref().is_some_and(Node::is_active);
@@ -223,7 +225,7 @@ impl Cluster {
         }
     }
 
-    /// A node writes, where it may use the storage. One that is paused has written before.
+    /// Issues a write if the node may use the storage. A paused node only has writes that it issued earlier.
     pub(super) fn write(&mut self, id: NodeId) {
         let machine = &self.machines[&id];
         let stops = machine.stops && self.mutation != Some(Mutation::KeepState);
@@ -233,7 +235,7 @@ impl Cluster {
         }
     }
 
-    /// A write comes to the storage; where it is refused, the node knows that it was fenced.
+    /// A write arrives at the storage. If it is refused, the node learns that it was fenced.
     pub(super) fn written(&mut self, life: Life) {
         let id = life.node;
         if !self.devices.refuses(&life) {
@@ -248,7 +250,7 @@ impl Cluster {
         }
     }
 
-    /// I5: a write is on the medium.
+    /// I5: checks a write that has reached stable storage.
     pub(super) fn reached(&mut self, life: &Life) {
         if let Some(last) = self.devices.harmless.iter().find(|last| life.is_within(last)) {
             let text =
@@ -257,7 +259,7 @@ impl Cluster {
         }
     }
 
-    /// I3, I6: somebody takes a life for harmless.
+    /// I3, I6: checks an incarnation that a node considers fenced.
     pub(super) fn is_fenced(
         &mut self,
         at: NodeId,
@@ -266,7 +268,7 @@ impl Cluster {
         epoch: Epoch,
     ) {
         self.note("fenced", &[u64::from(at.0), u64::from(node.0), epoch.0]);
-        // Of one that was never seen, what there is now.
+        // If the victim was never seen, use its current incarnation.
         let last =
             incarnation.map(|incarnation| self.until(node, incarnation, epoch)).or_else(|| self.life(node));
         let Some(last) = last else { return };

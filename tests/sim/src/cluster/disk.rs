@@ -1,5 +1,5 @@
-//! The quorum disk: one device that all nodes share. Writes tear, come late, overtake each other and are lost; nodes are cut off
-//! from it, and its IO hangs.
+//! The simulated quorum disk, shared by all nodes. Writes can be torn, delayed, reordered or lost, nodes can be cut off from the
+//! disk, and its I/O can hang.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,28 +11,28 @@ use ha_quorum::disk::{Cx, Disk, DiskConfig, Output};
 use super::{Cluster, MS, Mutation, S, What};
 use crate::Failure;
 
-/// What a write is made of: it may tear between these.
+/// The atomic unit of a write. Writes may tear between these units.
 const ATOM: usize = 512;
-/// A node that is cut off tries again after so long.
+/// The retry interval of a node that is cut off.
 const RETRY: u64 = 500 * MS;
-/// An IO that does not end is given up after so long.
+/// The timeout of an I/O request.
 const GIVEN_UP: u64 = 8 * S;
 
-/// What happens at the disk.
+/// An event at the quorum disk.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// A node's read comes to it.
+    /// A node's read arrives at the disk.
     Read { node: NodeId, incarnation: u64, offset: u64, bytes: usize, since: u64 },
-    /// A part of a write is on the medium, unless its node has begun something else since: its new session ended the old one.
+    /// Part of a write is persisted, unless the node has issued other I/O since, because its new session ended the old one.
     Landed { node: NodeId, number: u64, offset: u64, data: Vec<u8> },
-    /// The node hears of the end of a read.
+    /// The node receives the completion of a read.
     HasRead { node: NodeId, incarnation: u64, result: Result<Vec<u8>, String> },
-    /// Of a write.
+    /// The node receives the completion of a write.
     HasWritten { node: NodeId, incarnation: u64, result: Result<(), String> },
 }
 
 impl Event {
-    /// Which node has to run for that.
+    /// Returns the node that must be running to process the event.
     pub fn needs(&self) -> Option<NodeId> {
         match self {
             Event::HasRead { node, .. } | Event::HasWritten { node, .. } => Some(*node),
@@ -41,25 +41,25 @@ impl Event {
     }
 }
 
-/// See the module.
+/// The contents and fault state of the quorum disk.
 #[derive(Debug)]
 pub(super) struct SharedDisk {
     layout: Layout,
     medium: Vec<u8>,
-    /// Nodes that do not reach it.
+    /// The nodes that cannot reach the disk.
     pub cut: BTreeSet<NodeId>,
-    /// Of a thousand IOs so many go wrong.
+    /// The number of I/O requests per thousand that fail.
     pub trouble: u64,
-    /// Since when all reach it, nothing goes wrong, and nobody waits for what went wrong before.
+    /// The time since which all nodes reach the disk, no I/O fails, and no earlier failure is still pending.
     pub calm: u64,
-    /// How many reads and writes each node has begun.
+    /// The number of reads and writes that each node has issued.
     begun: BTreeMap<NodeId, u64>,
-    /// Who holds the device, and until when.
+    /// The nodes that hold the device, and when their leases expire.
     holders: BTreeMap<NodeId, u64>,
 }
 
 impl SharedDisk {
-    /// As mkqdisk leaves it.
+    /// Creates a disk as mkqdisk leaves it.
     pub fn new(sector: u32) -> Option<SharedDisk> {
         let layout = Layout::new(sector)?;
         let mut medium = vec![0; usize::try_from(layout.bytes()).ok()?];
@@ -79,7 +79,7 @@ impl SharedDisk {
         })
     }
 
-    /// That node does not run any more.
+    /// Drops the lease of a node that is no longer running.
     pub fn forget(&mut self, node: NodeId) {
         self.holders.remove(&node);
     }
@@ -100,7 +100,7 @@ impl SharedDisk {
 }
 
 impl Cluster {
-    /// The machine that a node runs for the disk.
+    /// Starts a node's quorum disk state machine.
     pub(super) fn open_disk(&mut self, id: NodeId) {
         let (Some(disk), Some(settings)) = (&self.disk, &self.conf.quorumd) else { return };
         let machine = &self.machines[&id];
@@ -119,7 +119,7 @@ impl Cluster {
         self.tell_disk(id);
     }
 
-    /// What a node would have the device for.
+    /// Tells a node's quorum disk state machine which partition it would hold the device for.
     pub(super) fn tell_disk(&mut self, id: NodeId) {
         let side = self.machines[&id].node.as_ref().map(Node::side);
         if let Some(side) = side.filter(|_| self.disk.is_some()) {
@@ -127,7 +127,7 @@ impl Cluster {
         }
     }
 
-    /// Lets a node's part for the disk do something, and does what it wants.
+    /// Calls a node's quorum disk state machine and executes its outputs.
     pub(super) fn with_disk(&mut self, id: NodeId, f: impl FnOnce(&mut Disk, Cx)) {
         let now = self.now();
         let outputs = self.machine(id).call_disk(now, f);
@@ -179,7 +179,7 @@ impl Cluster {
         &mut self.disk.as_mut().expect("somebody uses it").holders
     }
 
-    /// One node at most holds the device at any time, whoever sleeps.
+    /// Checks that at most one node holds the device at any time, even if nodes are paused.
     fn held(&mut self, id: NodeId, until: u64) {
         let (now, mutated) = (self.now(), self.mutation == Some(Mutation::LongLease));
         let until = if mutated { until + 20 * S } else { until };
@@ -211,7 +211,7 @@ impl Cluster {
             self.push(after, done(Ok(())));
             return;
         }
-        // It is lost, or comes when nobody thinks of it any more, in one piece or in two.
+        // The write is lost, or lands after its failure was reported, in one piece or in two.
         let failed = self.random.below(GIVEN_UP);
         self.push(failed, done(Err("the path is lost".to_owned())));
         let over = self.now() + failed;
@@ -235,7 +235,7 @@ impl Cluster {
         }
     }
 
-    /// I16: who does not write any more does not count as alive.
+    /// I16: checks that a node that has stopped writing is not considered alive.
     pub(super) fn check_disk(&mut self) {
         let (Some(disk), Some(settings)) = (&self.disk, &self.conf.quorumd) else { return };
         let patience = u64::from(settings.interval * (settings.tko + 4)) * S;
@@ -259,7 +259,7 @@ impl Cluster {
         }
     }
 
-    /// A slot that was written long ago comes back as if it were new ([`Mutation::OldSlots`]).
+    /// Makes an old slot look freshly written ([`Mutation::OldSlots`]).
     fn revive(&mut self, node: NodeId) {
         let Some(disk) = &mut self.disk else { return };
         let Some(range) = disk.layout.slot(node).and_then(|slot| disk.range(slot, disk.layout.sector()))
@@ -272,7 +272,7 @@ impl Cluster {
         }
     }
 
-    /// Something happens at the disk.
+    /// Handles an event at the quorum disk.
     pub(super) fn at_disk(&mut self, event: Event) {
         match event {
             Event::Read { node, incarnation, offset, bytes, since } => {

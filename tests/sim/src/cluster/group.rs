@@ -1,4 +1,4 @@
-//! What uses a node: it talks in a group, acts as long as it may, and takes over from lives that are harmless.
+//! A simulated group client. It sends messages, acts while its lease is valid, and takes over from fenced incarnations.
 
 use base::{Entropy, Life, NodeId};
 use ha_node::Node;
@@ -8,16 +8,16 @@ use super::devices::keep;
 use super::{Cluster, MS, Mutation, What};
 use crate::Failure;
 
-/// The group.
+/// The name of the group.
 pub(super) const GROUP: &str = "work";
 
-/// What nodes have to hear in one order, beside messages: a life is harmless.
+/// Encodes the event that an incarnation was fenced, which all nodes must receive in one order along with the messages.
 fn number(life: &Life) -> u64 {
     1 << 63 | u64::from(life.node.0) << 56 | (life.incarnation.0 & 0xff_ffff) << 32 | life.epoch.0
 }
 
 impl Cluster {
-    /// The node says something, if it may.
+    /// Sends a message from the node, if it is allowed to.
     pub(super) fn talk(&mut self, id: NodeId) -> Option<u64> {
         self.messages += 1;
         let message = u64::from(id.0) << 32 | self.messages;
@@ -28,7 +28,7 @@ impl Cluster {
         taken.filter(|&t| t).map(|_| message)
     }
 
-    /// The group of a node hears something.
+    /// Handles a group event on a node.
     pub(super) fn news(&mut self, id: NodeId, news: News) {
         match news {
             News::Message { bytes, .. } => self.heard(id, &bytes),
@@ -57,7 +57,7 @@ impl Cluster {
         }
     }
 
-    /// Whatever used the group has ended.
+    /// The group's client has stopped, so the node leaves the group.
     pub(super) fn part(&mut self, id: NodeId) {
         let life = self.machine(id).node.as_ref().map(Node::life);
         self.parted.extend(life);
@@ -65,10 +65,10 @@ impl Cluster {
         self.with(id, |n, cx| n.part(cx, GROUP));
     }
 
-    /// Whatever uses the group does something with what it has, if it may. Nobody has to have taken that over.
+    /// Lets the group's client use its state if its lease is valid, and checks that no other node has taken that state over.
     pub(super) fn act(&mut self, id: NodeId) {
         let machine = &self.machines[&id];
-        // A clock that stood still does not tell that the time is over.
+        // A node whose clock was stopped cannot detect that its lease has expired.
         let Some(life) = machine.acts.as_ref().filter(|_| machine.paused <= self.now() && !machine.froze)
         else {
             return;

@@ -1,4 +1,4 @@
-//! A machine that a node runs on: its clock, its stable storage, its pauses.
+//! The simulated host of a node, with its own clock, stable storage and pauses.
 
 use std::collections::VecDeque;
 
@@ -11,7 +11,7 @@ use world::{Clock, Datagrams};
 
 use super::configuration::Files;
 
-/// When worlds begin, by the calendar.
+/// The Unix time at which simulations start.
 const START_UNIX: u64 = 1_234_567_890;
 
 /// The addresses of all nodes of a configuration.
@@ -20,59 +20,59 @@ pub(super) fn addresses(conf: &ClusterConf, paths: usize) -> Addresses {
     conf.nodes.iter().map(|n| (n.id, of(n.id))).collect()
 }
 
-/// See the module.
+/// A host and the node that runs on it.
 pub(super) struct Machine {
     pub id: NodeId,
     pub node: Option<Node>,
-    /// Its part for the quorum disk, where there is one.
+    /// The quorum disk state machine, if a quorum disk is configured.
     disk: Option<Disk>,
-    /// Which start of the node; on stable storage before it begins.
+    /// The node's incarnation, which is persisted before the node starts.
     pub incarnation: u64,
-    /// What would be there after a crash.
+    /// The state that would survive a crash.
     pub stored: Stored,
-    /// And what is beside it for its next start.
+    /// The mark that is stored alongside that state for the next start.
     pub mark: Mark,
-    /// Writes that are on their way to stable storage.
+    /// Writes in flight to stable storage.
     pub writes: VecDeque<Stored>,
-    /// When the last of them will be done.
+    /// The time at which the last of these writes completes.
     pub written: u64,
-    /// cluster.conf, and what is beside it.
+    /// cluster.conf and its associated record.
     pub files: Files,
-    /// The view that its node told of last. What it says before the next one is about that.
+    /// The last view that the node reported. Its outputs refer to this view until it reports the next.
     pub told: Option<View>,
-    /// When it started last, and when it stopped if it does not run.
+    /// When the node last started, and when it stopped if it is down.
     pub born: u64,
     pub died: Option<u64>,
-    /// It does not start again.
+    /// The host never boots again.
     pub broken: bool,
-    /// Its process is gone, and it refuses datagrams in its place.
+    /// The process has exited, and the host refuses datagrams sent to it.
     pub ended: bool,
-    /// It does nothing until then.
+    /// The host is paused until this time.
     pub paused: u64,
-    /// When the life came that uses the storage.
+    /// The epoch in which the incarnation that uses the storage joined.
     pub uses: Option<Epoch>,
-    /// It ends what uses the storage, and begins no write any more.
+    /// The node is stopping its storage clients and issues no more writes.
     pub stops: bool,
-    /// As whom it may act in its group, until the node says otherwise; and who is in it.
+    /// The incarnation as which the client may act until the node revokes it, and the group's members.
     pub acts: Option<Life>,
     pub members: Vec<NodeId>,
-    /// What its replicator hears of its node.
+    /// The events passed from the node to its replicator.
     pub post: super::replica::Post,
-    /// The same for the threads of its volumes.
+    /// The events passed from the node to its volume threads.
     pub threads: super::volumes::Post,
-    /// Its clock stood still in this life.
+    /// The clock was stopped during this incarnation.
     pub froze: bool,
-    /// Its power is on.
+    /// The host is powered on.
     pub powered: bool,
-    /// How long a write to its stable storage may take beyond the usual time.
+    /// The extra time that a write to stable storage may take.
     pub slow: u64,
-    /// How long it stays away after it left.
+    /// How long the node stays down after leaving.
     pub rest: u64,
-    /// By how many seconds its calendar is wrong.
+    /// The error of the wall clock, in seconds.
     pub calendar: i64,
     clock: Clock,
     random: SeededRandom,
-    /// When the node is to be called without input.
+    /// When the node's next timer expires.
     deadline: u64,
     disk_deadline: u64,
 }
@@ -134,22 +134,22 @@ impl Machine {
         self.node = Some(Node::new(&mut cx, config));
     }
 
-    /// Its clock, for what else runs on it.
+    /// Returns the host's clock, for the other components that run on it.
     pub fn clock(&self) -> Clock {
         self.clock
     }
 
-    /// What its clock shows then.
+    /// Converts simulation time to the host's monotonic time.
     fn local(&self, now: u64) -> Mono {
         self.clock.local(Mono::from_nanos(now))
     }
 
-    /// What its calendar shows.
+    /// Converts simulation time to the host's wall-clock time.
     fn unix(&self, now: u64) -> u64 {
         (START_UNIX + now / 1_000_000_000).saturating_add_signed(self.calendar)
     }
 
-    /// It stops here and now. Of what was on its way to stable storage, some has arrived.
+    /// Crashes the host. Some of the writes in flight are persisted.
     pub fn crash(&mut self, now: u64) {
         self.died.get_or_insert(now);
         let arrived = self.random.below(self.writes.len() as u64 + 1) as usize;
@@ -165,7 +165,7 @@ impl Machine {
         self.members.clear();
     }
 
-    /// Lets the node do something, and takes what it wants then.
+    /// Calls the node and collects its datagrams and outputs.
     pub fn call<T>(
         &mut self,
         now: u64,
@@ -181,19 +181,19 @@ impl Machine {
         Some((result, datagrams, outputs))
     }
 
-    /// Its clock stands still for so long from now on. Nobody looks at it before that is over.
+    /// Stops the host's clock for `time` from now. Nothing may read the clock before that time has passed.
     pub fn stop_clock(&mut self, time: u64) {
         self.clock.origin = self.clock.origin.saturating_sub(time);
         self.froze = true;
     }
 
-    /// The quorum disk is there.
+    /// Starts the quorum disk state machine.
     pub fn open_disk(&mut self, now: u64, config: DiskConfig) {
         let cx = disk::Cx { now: self.local(now), unix: self.unix(now) };
         self.disk = Some(Disk::new(cx, config));
     }
 
-    /// Lets the node's part for the quorum disk do something, and takes what it wants then.
+    /// Calls the quorum disk state machine and collects its outputs.
     pub fn call_disk(&mut self, now: u64, f: impl FnOnce(&mut Disk, disk::Cx)) -> Vec<disk::Output> {
         let cx = disk::Cx { now: self.local(now), unix: self.unix(now) };
         let Some(disk) = &mut self.disk else { return Vec::new() };
@@ -203,24 +203,24 @@ impl Machine {
         outputs
     }
 
-    /// When its clock shows that.
+    /// Converts the host's monotonic time to simulation time.
     pub fn when(&self, local: Mono) -> u64 {
         self.clock.global(local).as_nanos()
     }
 
-    /// Who is on the quorum disk, as this node sees it.
+    /// Returns the quorum disk's status as this node sees it.
     pub fn disk_status(&self, now: u64) -> Option<disk::DiskStatus> {
         let cx = disk::Cx { now: self.local(now), unix: self.unix(now) };
         self.disk.as_ref().map(|d| d.status(cx))
     }
 
-    /// When it is to be called without input.
+    /// Returns when the host's next timer expires.
     pub fn due(&self) -> u64 {
         let disk = if self.disk.is_some() { self.disk_deadline } else { u64::MAX };
         if self.node.is_some() { self.deadline.min(disk).max(self.paused) } else { u64::MAX }
     }
 
-    /// The quorum disk's part wants to be called.
+    /// Whether a timer of the quorum disk state machine has expired.
     pub fn is_disk_due(&self, now: u64) -> bool {
         self.disk.is_some() && self.disk_deadline <= now
     }

@@ -1,26 +1,26 @@
-//! Clusters of real [`ha_node::Node`]s, on machines with clocks, stable storage and pauses of their own, a network that
-//! loses, doubles, delays and cuts off, a storage that refuses lives, and power switches.
+//! Simulates clusters of real [`ha_node::Node`]s. Each host has its own clock, stable storage and pauses. The network loses,
+//! duplicates, delays and partitions, and nodes are fenced by the storage and by power switches.
 //!
-//! Checked at every step. The numbers are those of the high-availability layer's invariants; each check has been seen to fail with
-//! a part that is wrong on purpose ([`Mutation`]; tests/sim/tests/sim/worlds.rs runs them all and looks at the words):
+//! The following invariants of the high-availability layer are checked at every step. Each check is known to fail under a
+//! deliberate bug ([`Mutation`]). tests/sim/tests/sim/worlds.rs runs all mutations and checks the failure messages.
 //!
-//! | | what must hold | where it is checked | what breaks it |
+//! | | invariant | checked in | violated by |
 //! |---|---|---|---|
-//! | I1 | at most one quorate side: quorate views come one after the other, each builds on the one before | `checks::viewed` | `ForceQuorum`, `ForgetStored` |
-//! | | of two nodes, one that starts alone goes on only once the other one does not | `viewed` | `FalseSwitch` |
+//! | I1 | at most one partition is quorate: quorate views form a sequence, and each builds on its predecessor | `checks::viewed` | `ForceQuorum`, `ForgetStored` |
+//! | | in a two-node cluster, a node that starts alone continues only after its peer has stopped | `viewed` | `FalseSwitch` |
 //! | | one node at a time holds the quorum device | `disk` | `LongLease` |
-//! | I3, I6 | a life counts as fenced only once it can write no more; a device that does not answer has not succeeded | `devices::is_fenced` | `TimeoutIsSuccess` |
-//! | I4 | a node that gave up its state, or was fenced, begins another life only once nothing of the one before writes | `told` | `KeepState` |
-//! | I5 | once a life counts as fenced, none of its writes reaches the storage's medium, also none that was on its way | `devices::reached` | `SkipDrain` |
-//! | I7 | a view is the same everywhere, and so is the order of messages, without a gap | `checks::delivered` | `SwapMessages`, `LoseMessage` |
-//! | | nobody acts in a group on what was taken over from it | `group` | `ActLate` |
+//! | I3, I6 | an incarnation counts as fenced only when it can no longer write; a device timeout is not a success | `devices::is_fenced` | `TimeoutIsSuccess` |
+//! | I4 | a node that discarded its state or was fenced starts a new incarnation only after the old one has stopped writing | `told` | `KeepState` |
+//! | I5 | once an incarnation counts as fenced, none of its writes reaches stable storage, not even one in flight | `devices::reached` | `SkipDrain` |
+//! | I7 | all nodes see the same views and the same message order, without gaps | `checks::delivered` | `SwapMessages`, `LoseMessage` |
+//! | | no group client acts on state that was taken over from it | `group` | `ActLate` |
 //! | I8 | nodes do not fence each other until none is left | `devices::affect` | `ShootAtOnce` |
-//! | I10 | all go by the same cluster.conf, which changes while they run: on all nodes or on none | `configuration` | `WriteEarly` |
-//! | I14 | once the accidents are over, all come together; after the death of one node, the others go on within the budget that they say | `come_together`, `lose_one` | `SlowStorage` |
-//! | | the last one stays quorate where all others left for good | `stories` | `KeepVotes` |
-//! | I15 | one bad node does not separate the others | `viewed` | `WaitForSlow` |
-//! | | a node that only stands still is not taken for one that has ended | `stories` | `RefuseForPaused` |
-//! | I16 | an old or torn slot of the quorum disk never counts as alive | `disk` | `OldSlots` |
+//! | I10 | all nodes use the same cluster.conf, and an online change applies to all nodes or to none | `configuration` | `WriteEarly` |
+//! | I14 | the cluster converges after the faults end; after one node dies, the others continue within their stated budget | `come_together`, `lose_one` | `SlowStorage` |
+//! | | the last node stays quorate if all others have left permanently | `stories` | `KeepVotes` |
+//! | I15 | one faulty node does not separate the others | `viewed` | `WaitForSlow` |
+//! | | a paused node is not mistaken for one that has exited | `stories` | `RefuseForPaused` |
+//! | I16 | a stale or torn slot of the quorum disk never counts as alive | `disk` | `OldSlots` |
 
 mod accidents;
 mod checks;
@@ -59,10 +59,10 @@ use machine::Machine;
 const US: u64 = 1000;
 const MS: u64 = 1000 * US;
 const S: u64 = 1000 * MS;
-/// How long a cluster may need to come together: a program that hangs may do so for a minute.
+/// The time allowed for a cluster to converge. A hung fence agent alone may take a minute.
 const PEACE: u64 = 150 * S;
 
-/// What is going to happen.
+/// A scheduled event.
 #[derive(Debug)]
 enum What {
     Datagram {
@@ -71,7 +71,7 @@ enum What {
         from: std::net::SocketAddr,
         bytes: Vec<u8>,
     },
-    /// A machine says that nobody listens there.
+    /// A host reports that nothing listens at the address.
     Refusal {
         to: NodeId,
         path: usize,
@@ -82,61 +82,61 @@ enum What {
         incarnation: u64,
         number: u64,
     },
-    /// Names are looked up, or cluster.conf is written.
+    /// A name lookup or a write of cluster.conf completes.
     Configured {
         node: NodeId,
         incarnation: u64,
     },
-    /// A device does what it was asked for, and says so after `answer`.
+    /// A fence device performs its action, and replies after `answer`.
     Effect {
         by: NodeId,
         incarnation: u64,
         run: Run,
         answer: u64,
     },
-    /// It says so.
+    /// A fence device's reply arrives.
     Answer {
         node: NodeId,
         incarnation: u64,
         id: u64,
         result: Result<(), String>,
     },
-    /// A write comes to the storage.
+    /// A write arrives at the storage.
     Write(Life),
-    /// It is on the medium.
+    /// A write reaches stable storage.
     Reached(Life),
-    /// It was refused, and the node hears of that.
+    /// The node learns that the storage refused it.
     Refused {
         node: NodeId,
         incarnation: u64,
-        /// What the storage refused.
+        /// The incarnation that the storage refused.
         what: Life,
     },
     GaveUp {
         node: NodeId,
         incarnation: u64,
     },
-    /// It ended what it did, and leaves.
+    /// The node has stopped its work and leaves the cluster.
     Leave {
         node: NodeId,
         incarnation: u64,
     },
-    /// What used its group has ended.
+    /// The client of the node's group has stopped.
     Part {
         node: NodeId,
         incarnation: u64,
     },
     Boot(NodeId),
-    /// To the nodes that have a replicated device.
+    /// An event for the nodes that have a replicated device.
     Replica(replica::Event),
-    /// To the nodes that have a volume group together.
+    /// An event for the nodes that share a volume group.
     Volumes(volumes::Event),
-    /// At the quorum disk.
+    /// An event at the quorum disk.
     Disk(disk::Event),
 }
 
 impl What {
-    /// Which node has to run for that.
+    /// Returns the node that must be running to process the event.
     fn needs(&self) -> Option<NodeId> {
         match self {
             What::Datagram { to, .. } | What::Refusal { to, .. } => Some(*to),
@@ -155,33 +155,33 @@ impl What {
     }
 }
 
-/// A cluster.
+/// A simulated cluster.
 pub struct Cluster {
     scenario: &'static Scenario,
     mutation: Option<Mutation>,
     schedule: Schedule,
     time: Timeline<What>,
     random: SeededRandom,
-    /// As it was at the beginning.
+    /// The initial configuration.
     conf: ClusterConf,
     paths: usize,
     machines: BTreeMap<NodeId, Machine>,
     net: Datagrams,
     devices: devices::Devices,
-    /// The quorum disk, where one is configured.
+    /// The quorum disk, if one is configured.
     disk: Option<disk::SharedDisk>,
-    /// A device that two of the nodes have.
+    /// A device that two of the nodes replicate.
     pair: Option<Box<replica::Pair>>,
-    /// A volume group that all of them have.
+    /// A volume group that all nodes share.
     volumes: Option<Box<volumes::Volumes>>,
     checks: Checks,
     texts: configuration::Texts,
-    /// Where accidents happen to one node only.
+    /// The faulty node, in scenarios where faults affect only one node.
     bad: Option<NodeId>,
-    /// Everybody was together once.
+    /// The cluster has converged at least once.
     formed: bool,
     messages: u64,
-    /// The last lives that something was taken over from, and those that had given up their part before.
+    /// The latest incarnations that were taken over from, and the incarnations that had already left the group.
     taken: Vec<Life>,
     parted: Vec<Life>,
     /// A message that is held back on one node ([`Mutation::SwapMessages`]).
@@ -193,7 +193,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// A cluster that is about to start. Its accidents are those of `schedule`, where one is given, else those of the seed.
+    /// Creates a cluster that is about to boot. Its faults come from `schedule` if one is given, and otherwise from the seed.
     pub fn new(
         scenario: &'static Scenario,
         seed: u64,
@@ -203,7 +203,7 @@ impl Cluster {
     ) -> Self {
         let mut random = SeededRandom::new(seed);
         let n = scenario.nodes[random.below(scenario.nodes.len() as u64) as usize];
-        // Only what turns the other one off lets a node go on that starts alone.
+        // A node that starts alone can continue only if it can power its peer off.
         let power = u64::from(scenario.story == Some(Story::Starts));
         let mut conf = devices::configuration(n, random.below(3).max(power), mutation);
         conf.cman = Cman { two_node: n == 2, ..Cman::default() };
@@ -224,7 +224,7 @@ impl Cluster {
             conf.quorumd = Some(Quorumd { label, votes, ..Quorumd::timed(1, 3 + random.below(2) as u32) });
         }
         let disk = disk.then(|| disk::SharedDisk::new(512)).flatten();
-        // Signs of life are most of what a large cluster says.
+        // Slow down the heartbeats of large clusters, because they make up most of the traffic.
         let slower = if n > 8 { 2 } else { 1 };
         let (keepalive, deadtime) = (Some(100 * slower), Some(500 * slower));
         conf.timers = Timers { keepalive, deadtime, ..Timers::default() };
@@ -270,12 +270,12 @@ impl Cluster {
         cluster
     }
 
-    /// What goes wrong in it.
+    /// Returns the schedule of faults.
     pub fn schedule(&self) -> &Schedule {
         &self.schedule
     }
 
-    /// Runs it to its end.
+    /// Runs the simulation to its end.
     pub fn run(&mut self) -> Result<Summary, (Failure, Summary)> {
         let result = self.live();
         let summary = Summary {
@@ -307,7 +307,7 @@ impl Cluster {
         self.talk_for(S)?;
         self.make_peace();
         if self.disk.is_some() {
-            // Who did not reach the quorum disk may still be put out for that.
+            // A node that could not reach the quorum disk may still be evicted for that.
             self.talk_for(15 * S)?;
         }
         self.come_together()?;
@@ -316,7 +316,7 @@ impl Cluster {
         self.say_last_words()
     }
 
-    /// I14: all are in one view that may go on, may be used, and wait for nobody.
+    /// I14: waits until all nodes are usable in one quorate view and no fencing is pending.
     fn come_together(&mut self) -> Result<(), Failure> {
         let limit = self.now() + PEACE;
         while self.now() < limit {
@@ -330,7 +330,7 @@ impl Cluster {
         fail!("not together {} s after the last accident: {}", PEACE / S, states.join("; "))
     }
 
-    /// Of a node, for a report.
+    /// Describes a node's state for a failure report.
     fn state(&mut self, id: NodeId) -> String {
         let uses = self.machines[&id].uses;
         let said = self.with(id, |node, cx| {
@@ -345,7 +345,7 @@ impl Cluster {
 
     fn is_together(&mut self) -> bool {
         let n = self.machines.len();
-        // A device that was asked to turn somebody off may still do so.
+        // A pending fence request may still power a node off.
         if self.time.planned().any(|what| matches!(what, What::Effect { .. })) {
             return false;
         }
@@ -366,7 +366,7 @@ impl Cluster {
         ids.iter().all(|&id| self.with(id, |node, cx| node.victims(cx).is_empty()).unwrap_or(false))
     }
 
-    /// Everybody says something that everybody gets.
+    /// Sends one message from every node, and checks that every node receives all of them.
     fn say_last_words(&mut self) -> Result<(), Failure> {
         let words: Vec<u64> = self.ids().into_iter().filter_map(|id| self.talk(id)).collect();
         self.run_until(self.now() + S)?;
@@ -389,7 +389,7 @@ impl Cluster {
         self.trace.note(self.time.now(), what, numbers);
     }
 
-    /// What the clock shows, nanoseconds.
+    /// Returns the simulation time in nanoseconds.
     fn now(&self) -> u64 {
         self.time.now().as_nanos()
     }
@@ -406,7 +406,7 @@ impl Cluster {
 
     fn talk_for(&mut self, time: u64) -> Result<(), Failure> {
         let end = self.now() + time;
-        // Many nodes say no more than a few together.
+        // Scale the rate, so that a large cluster sends no more messages in total than a small one.
         let quiet = self.machines.len().max(4) as u64 * 2;
         while self.now() < end {
             for id in self.ids() {
@@ -463,7 +463,7 @@ impl Cluster {
             {
                 self.refuse(*to, *path, *from);
             }
-            // A socket keeps so much and no more.
+            // A socket buffer is limited, so a paused node loses some datagrams.
             if !matches!(what, What::Datagram { .. }) || self.random.below(4) > 0 {
                 self.push(sleeps - self.now(), what);
             }
@@ -496,7 +496,7 @@ impl Cluster {
                     let machine = self.machine(node);
                     (machine.uses, machine.stops) = (None, false);
                 }
-                // Where other groups still hold something, it could not join again yet.
+                // The node could not rejoin the group yet while other groups still hold state.
                 let parts = self.random.below(3) == 0 && self.volumes.is_none();
                 self.machine(node).acts = None;
                 self.with(node, |n, cx| {
@@ -507,13 +507,13 @@ impl Cluster {
                     }
                     n.gave_up(cx);
                     if parts {
-                        // Refused where it is leaving: it joins at its next start.
+                        // The join is refused if the node is leaving. It then joins at its next start.
                         let _ = n.join(cx, GROUP);
                     }
                 });
             }
             What::Refused { node, incarnation, what } if is_current(&node, incarnation) => {
-                // It may have joined again since.
+                // The node may have rejoined since.
                 if self.machines[&node].node.as_ref().is_some_and(|n| n.life().is_within(&what)) {
                     self.note("refused", &[u64::from(node.0)]);
                     self.with(node, |n, cx| n.refused(cx));
@@ -525,7 +525,7 @@ impl Cluster {
                 self.with(node, |n, cx| n.leave(cx));
             }
             What::Part { node, incarnation } if is_current(&node, incarnation) => self.part(node),
-            // Of a life that is over.
+            // Ignore events for a previous incarnation.
             What::Persisted { .. }
             | What::Answer { .. }
             | What::GaveUp { .. }
@@ -543,7 +543,7 @@ impl Cluster {
         }
     }
 
-    /// The machine `by` says that nobody listens there.
+    /// Makes host `by` report to the sender that nothing listens at its address.
     fn refuse(&mut self, by: NodeId, path: usize, from: std::net::SocketAddr) {
         let Some(to) = Datagrams::owner(from) else { return };
         let at = Datagrams::address(by, path);
@@ -590,9 +590,9 @@ impl Cluster {
         self.volumes_stop(id);
     }
 
-    /// Lets a node do something, and does what it wants.
+    /// Calls a node and executes its outputs.
     fn with<T>(&mut self, id: NodeId, f: impl FnOnce(&mut Node, &mut Cx<'_>) -> T) -> Option<T> {
-        // What uses the node runs on threads of its own, and may be faster.
+        // The node's clients run on their own threads, and may act first.
         self.act(id);
         let now = self.now();
         let (result, datagrams, outputs) = self.machine(id).call(now, f)?;
@@ -627,7 +627,7 @@ impl Cluster {
                 let machine = self.machine(id);
                 let first = Some(machine.stored.clone()).filter(|s| forgets && s.views.len() > 1);
                 machine.writes.push_back(first.unwrap_or(stored));
-                // One after the other.
+                // Writes complete in order.
                 machine.written = machine.written.max(done);
                 let (incarnation, after) = (machine.incarnation, machine.written - self.now());
                 self.push(after, What::Persisted { node: id, incarnation, number });
@@ -657,7 +657,7 @@ impl Cluster {
                 self.is_fenced(id, node, incarnation, epoch);
                 let by = self.machines[&id].node.as_ref();
                 if by.is_some_and(|n| n.is_over(node, incarnation)) {
-                    // It may still think that it holds the device; nothing comes of that.
+                    // The fenced node may still believe that it holds the device, but that has no effect.
                     self.disk.iter_mut().for_each(|disk| disk.forget(node));
                     self.with_disk(id, |disk, cx| disk.fenced(cx, node, incarnation));
                 }
@@ -672,7 +672,7 @@ impl Cluster {
                 }
             }
             Event::Quorum { quorate: false, .. } if self.mutation == Some(Mutation::ForceQuorum) => {
-                // Whether the one vote that is here is enough.
+                // The result says whether this node's single vote is enough.
                 self.with(id, |n, cx| n.set_expected(cx, 1));
             }
             Event::Evicted { .. } => {
@@ -729,7 +729,7 @@ impl Cluster {
         }
     }
 
-    /// I1: of two nodes, one that was in no quorate view is enough by itself only where the other one does nothing any more.
+    /// I1: in a two-node cluster, a node that was in no quorate view may be quorate alone only if its peer is no longer active.
     fn begins_alone(&mut self, id: NodeId, view: &View) {
         let fresh = view.members.iter().all(|m| m.standing == Standing::Fresh);
         if !(view.quorate && fresh && view.members.len() == 1 && self.conf.cman.two_node) {

@@ -1,76 +1,76 @@
-//! What a cluster may be made to do wrong: how the simulator is tested.
+//! Deliberate bugs that test whether the simulator's checks detect them.
 
-/// One thing that is done wrong.
+/// One deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mutation {
     /// A node without quorum sets the expected votes to one.
     ForceQuorum,
-    /// Stable storage keeps the first quorate view, and says that it has what is written later, too.
+    /// Stable storage keeps only the first quorate view, but acknowledges later writes too.
     ForgetStored,
-    /// A fence device that does not answer is taken for one that succeeded.
+    /// A fence device's timeout is treated as success.
     TimeoutIsSuccess,
-    /// Nobody waits before two nodes shoot at each other.
+    /// Two nodes fence each other without any delay.
     ShootAtOnce,
-    /// A node that gives its state up goes on with it.
+    /// A node that should discard its state keeps using it.
     KeepState,
-    /// Messages change their order on one node.
+    /// Messages are reordered on one node.
     SwapMessages,
     /// A message is lost on one node.
     LoseMessage,
-    /// Who sends to a node that is slow waits until it is not.
+    /// A node that sends to a paused node blocks until that node resumes.
     WaitForSlow,
-    /// Stable storage takes longer than it may.
+    /// Stable storage is slower than allowed.
     SlowStorage,
-    /// The storage says that a node is fenced while writes of it are on their way to the medium.
+    /// The storage reports a node as fenced while its writes are still in flight.
     SkipDrain,
-    /// A node goes on with the quorum device after its lease.
+    /// A node keeps using the quorum device after its lease has expired.
     LongLease,
     /// Old slots of the quorum disk look as if they were just written.
     OldSlots,
-    /// A node writes cluster.conf before all have agreed to it.
+    /// A node writes cluster.conf before all nodes have agreed to it.
     WriteEarly,
-    /// Who leaves for good leaves its votes in the count.
+    /// The votes of a node that leaves permanently stay in the expected count.
     KeepVotes,
-    /// A power switch says that it is done, and does nothing.
+    /// A power switch reports success without doing anything.
     FalseSwitch,
-    /// The machine of a node that only stands still says that it has ended.
+    /// The host of a paused node reports that the process has exited.
     RefuseForPaused,
-    /// Who uses a group acts until it hears that it may not, however long ago the others heard of its node.
+    /// A group's client acts until it is told to stop, even if its node's lease has long expired.
     ActLate,
-    /// The replicator answers users while its node may not act.
+    /// The replicator completes requests while its node holds no valid lease.
     AnswerLate,
-    /// Who is to give a replicated device up goes on with it.
+    /// A node that should be demoted keeps using the replicated device.
     KeepPrimary,
-    /// One of two replicated disks loses what users write last.
+    /// One of the two replicated disks loses the final writes.
     LoseCopy,
-    /// A replicated device is not told that its peer is harmless.
+    /// A replicated device is not told that its peer was fenced.
     LoseWord,
-    /// A new master of locks is told that holders have less than they have.
+    /// A new lock master is told that holders have weaker modes than they do.
     HideLock,
-    /// Locks of a lost node are free before it is harmless.
+    /// The locks of a failed node are released before it is fenced.
     FreeEarly,
-    /// What is written into a value block on its way to another node is lost.
+    /// An update of a value block is lost in transit to another node.
     LoseValue,
-    /// The user of a lock hears of an end twice.
+    /// A lock's client receives a completion twice.
     AnswerTwice,
-    /// Locks that are given up are not, now and then, for the node that decides.
+    /// An unlock occasionally does not take effect on the lock's master.
     LoseUnlock,
-    /// A command changes the volume group as its node has found it first.
+    /// A command modifies the volume group as its node first read it.
     KeepGroup,
-    /// A text and the headers that name it are written at the same time.
+    /// A metadata text and the headers that point to it are written concurrently.
     CommitAtOnce,
-    /// A command that changes the group gives its lock up before it writes.
+    /// A command that changes the volume group releases its lock before it writes.
     WriteUnlocked,
-    /// Users of volumes go on while these are changed.
+    /// I/O to volumes is not suspended while they are changed.
     SkipSuspend,
-    /// A volume is activated though another node has it.
+    /// A volume is activated although another node holds it.
     ActivateBusy,
-    /// A node says that its volumes are what the disks say, and they are not.
+    /// A node reports that its volumes match the on-disk metadata without reloading them.
     SkipReload,
 }
 
 impl Mutation {
-    /// All of them.
+    /// All mutations.
     pub const ALL: [Mutation; 32] = [
         Mutation::ForceQuorum,
         Mutation::ForgetStored,

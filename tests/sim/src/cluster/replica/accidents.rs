@@ -1,4 +1,4 @@
-//! What goes wrong with a replicated device alone.
+//! Faults that affect only the replicated device.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::node::{EXTENT, EXTENTS};
 use super::{Cluster, NODES};
 
 impl Cluster {
-    /// The connection of both nodes breaks, and cannot be made again for that time; `node` notices at once.
+    /// Breaks the replication connection and blocks reconnection for `time`. `node` notices immediately.
     pub(in crate::cluster) fn cut_line(&mut self, node: NodeId, time: Duration) {
         let Some(node) = NODES.iter().position(|&n| n == node) else { return };
         self.replicated(|pair, cluster| {
@@ -22,7 +22,7 @@ impl Cluster {
         self.at_replica(None);
     }
 
-    /// A node's disk errs for a few requests (1), hangs (2), or takes that much longer (3) until everything is calm.
+    /// Makes a node's disk fail a few requests (1), hang (2), or slow down by `time` (3) until the faults are cleared.
     pub(in crate::cluster) fn trouble_medium(&mut self, node: NodeId, how: u32, time: Duration) {
         let Some(node) = NODES.iter().position(|&n| n == node) else { return };
         let Some(pair) = &self.pair else { return };
@@ -35,7 +35,7 @@ impl Cluster {
         pair.nodes[node].disk.inject(fault);
     }
 
-    /// Both disks work, and nothing is cut.
+    /// Clears the faults of both disks and of the connection.
     pub(in crate::cluster) fn calm_replicas(&mut self) {
         let now = self.time.now();
         if let Some(pair) = &mut self.pair {

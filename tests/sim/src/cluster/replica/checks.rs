@@ -1,4 +1,4 @@
-//! What has to hold once the accidents are over.
+//! The checks that run after the faults have ended.
 
 use replicator_wire::{ConnectionState as Conn, DiskState, Role};
 
@@ -7,11 +7,11 @@ use super::{Cluster, Pair};
 use crate::cluster::{MS, S};
 use crate::{Failure, fail};
 
-/// How long both nodes may need to be primary again with the same data.
+/// The time allowed for both nodes to be primary and in sync again.
 const PATIENCE: u64 = 60 * S;
 
 impl Pair {
-    /// Both nodes are primary, connected, and have everything.
+    /// Whether both nodes are primary, connected and up to date.
     fn is_whole(&self) -> bool {
         self.nodes.iter().all(|node| {
             let state = node.state();
@@ -20,7 +20,7 @@ impl Pair {
         })
     }
 
-    /// The data of both disks are the same, and what users know of.
+    /// Checks that both disks hold the same data, and that the data matches the clients' history.
     fn compare(&mut self) -> Result<(), Failure> {
         for block in blocks() {
             let [a, b] = self.nodes.each_ref().map(|node| {
@@ -50,7 +50,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Both nodes serve their users with the same data.
+    /// Waits until both nodes are in sync and serve their clients.
     pub(in crate::cluster) fn replicas_go_on(&mut self) -> Result<(), Failure> {
         self.until_replicas("not both nodes are primary", Pair::is_whole)?;
         if let Some(pair) = &mut self.pair {
@@ -62,13 +62,13 @@ impl Cluster {
         self.pair.as_ref().map_or(Ok(()), |pair| pair.users.check())
     }
 
-    /// The users go, and both disks are compared.
+    /// Stops the clients and compares both disks.
     pub(in crate::cluster) fn compare_replicas(&mut self) -> Result<(), Failure> {
         if self.pair.is_none() {
             return Ok(());
         }
         self.replicas_go_on()?;
-        // What a disk has lost shows only in its data.
+        // Only write from now on, so that lost writes show up only in the disks' contents.
         if let Some(pair) = &mut self.pair {
             pair.users.only_write = true;
         }

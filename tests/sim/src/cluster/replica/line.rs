@@ -1,7 +1,6 @@
-//! The connection of both nodes: in order, late, and known to be gone at one end before the other one.
+//! The simulated replication connection. It delivers in order with delays, and one end may notice a disconnect before the other.
 //!
-//! What was sent before an end closes still arrives. What a network that is cut does not carry is sent again, until an end has heard
-//! nothing for too long.
+//! Data sent before an end closes still arrives. Data that a partitioned network drops is retransmitted until one end times out.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,10 +18,10 @@ use world::Dice;
 use super::node::Live;
 use super::{Cluster, Event, NODES, Pair, us};
 
-/// Between two looks whether the other end is there, and after how long without one the connection ends.
+/// The ping interval, and the time without a reply after which the connection is closed.
 const PING: Duration = Duration::from_millis(500);
 const SILENCE: Duration = Duration::from_millis(1800);
-/// Until a network is asked once more to carry something.
+/// The retransmission interval.
 const AGAIN: Duration = Duration::from_millis(40);
 
 #[derive(Debug)]
@@ -34,15 +33,15 @@ pub(super) enum Wire {
 /// One connection.
 #[derive(Default)]
 pub(super) struct Line {
-    /// Who still has an end of it.
+    /// Which nodes still have their end open.
     has: [bool; 2],
-    /// What is on its way to each node, on the meta socket and on the data socket, and when the last of it arrives.
+    /// The packets in flight to each node on the meta and data sockets, and the arrival time of the last of them.
     sockets: [[VecDeque<Wire>; 2]; 2],
     arrivals: [[Mono; 2]; 2],
 }
 
 impl Live {
-    /// When to look whether the other end is there.
+    /// Returns the time of the next ping.
     pub fn listens_at(&self) -> Mono {
         if self.line.or(self.greets).is_some() { self.listened + PING } else { Mono::NEVER }
     }
@@ -66,7 +65,7 @@ fn agreement(decides: bool) -> Agreement {
 }
 
 impl Pair {
-    /// Whether the network carries something from one node to the other now.
+    /// Whether the network currently delivers from one node to the other.
     fn carries(&mut self, cluster: &Cluster, from: usize) -> bool {
         let now = cluster.time.now();
         now >= self.cut_until
@@ -137,12 +136,12 @@ impl Pair {
         let Some(live) = self.nodes[to].live.as_ref() else { return };
         if live.line != Some(line) {
             if live.greets == Some(line) {
-                // It is read once the greeting is over.
+                // The packet is read after the handshake has finished.
                 cluster.plan(us(200), Event::Arrive { to, line, data });
             }
             return;
         }
-        // A machine that has to read more of its metadata first reads no data socket.
+        // A state machine that must first read more metadata does not read its data socket.
         if data && live.machine.resource.is_busy() {
             return cluster.plan(us(200), Event::Arrive { to, line, data });
         }
@@ -161,7 +160,7 @@ impl Pair {
         }
     }
 
-    /// A node ends its connection, or the try to have one; the other one reads what came before, and then the end.
+    /// A node closes its connection or aborts its handshake. The peer reads the earlier packets and then sees the close.
     pub fn end_line(&mut self, cluster: &mut Cluster, node: usize) {
         let now = cluster.time.now();
         let Some(live) = &mut self.nodes[node].live else { return };
@@ -177,7 +176,7 @@ impl Pair {
         }
     }
 
-    /// Nobody tells the other end.
+    /// Drops a node's end of the connection without notifying the peer.
     pub fn leave_line(&mut self, number: Option<u32>, node: usize) {
         let Some(number) = number else { return };
         if let Some(line) = self.lines.get_mut(&number) {
@@ -201,7 +200,7 @@ impl Pair {
         self.end_line(cluster, node);
     }
 
-    /// Whether the other end answers pings; ends the connection where it has not for too long.
+    /// Pings the peer, and closes the connection if the peer has not replied for too long.
     pub fn listen(&mut self, cluster: &mut Cluster, node: usize) {
         let now = cluster.time.now();
         let Some(live) = &mut self.nodes[node].live else { return };

@@ -1,4 +1,4 @@
-//! Two of three nodes have a replicated device, both as its primary; the third one has no disk, and only votes.
+//! Simulates a dual-primary replicated device on two of three nodes. The third node has no disk and only votes.
 //!
 //! ```text
 //!   users ─▶ replicator_cluster::Guard ─▶ replicator_peer::Resource ─▶ disk, packets to the other node
@@ -6,14 +6,15 @@
 //!   ha_node::Node ─ News ─▶ replicator_cluster::Referee ─ messages ─▶ ha_node::Node
 //! ```
 //!
-//! All of that is the product's. Of this world are the threads between it (`node`), the connection (`line`) and the users (`users`).
+//! These components are production code. The simulator supplies the threads between them (`node`), the connection (`line`) and
+//! the clients (`users`).
 //!
-//! | what must hold | where it is checked | what breaks it |
+//! | invariant | checked in | violated by |
 //! |---|---|---|
-//! | the users of both nodes see one disk: no answered write is lost, no read goes back in time | `users` | `AnswerLate` |
-//! | there are never two versions of the data | `node`, where both refuse each other | `KeepPrimary` |
-//! | both disks have the same in the end | `checks` | `LoseCopy` |
-//! | both nodes are primary again once the accidents are over | `checks` | `LoseWord` |
+//! | the clients of both nodes see one disk: no acknowledged write is lost, and no read returns stale data | `users` | `AnswerLate` |
+//! | there is never a split brain | `node`, when the nodes refuse each other | `KeepPrimary` |
+//! | both disks are identical in the end | `checks` | `LoseCopy` |
+//! | both nodes are primary again after the faults have ended | `checks` | `LoseWord` |
 
 mod accidents;
 mod checks;
@@ -35,40 +36,40 @@ use line::Line;
 use node::Node;
 use users::Users;
 
-/// The group in which the nodes say who goes on.
+/// The group in which the nodes agree on which of them continues.
 pub(super) const GROUP: &str = "replicas";
-/// Who has a disk.
+/// The nodes that have a disk.
 const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
 
-/// What is going to happen. Nodes are named by their place in [`NODES`].
+/// A scheduled event. Nodes are identified by their index in [`NODES`].
 #[derive(Debug)]
 pub(super) enum Event {
-    /// The thread that listens to the group has something for a life of a node.
+    /// The group's listener thread gets a message for one incarnation of a node.
     Mail { node: usize, incarnation: u64, mail: Mail },
     /// Both nodes try to connect.
     Meet,
-    /// A node has ended its part of the greeting.
+    /// A node has finished its part of the handshake.
     Join { node: usize, line: u32 },
     /// The next packet on that socket arrives.
     Arrive { to: usize, line: u32, data: bool },
-    /// The other end is closed, and everything that came before was read.
+    /// The peer has closed the connection, and all earlier packets have been read.
     Closed { node: usize, line: u32 },
-    /// A user of a node wants something.
+    /// A client of a node issues a request.
     User(usize),
-    /// A disk that failed is there again.
+    /// A failed disk is attached again.
     Attach { node: usize, incarnation: u64 },
 }
 
-/// What the thread hears.
+/// A message to the group's listener thread.
 #[derive(Clone, Debug)]
 pub(super) enum Mail {
     News(News),
-    /// The resource waits for a word.
+    /// The resource is waiting for a verdict.
     Apart,
 }
 
 impl Event {
-    /// Which node has to be awake for that.
+    /// Returns the node that must be running to process the event.
     pub fn needs(&self) -> Option<NodeId> {
         match self {
             Event::Meet => None,
@@ -82,27 +83,27 @@ impl Event {
     }
 }
 
-/// What a cluster's node tells the replicator without a thread between.
+/// The state that a cluster node shares with the replicator directly, without the listener thread.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Post {
-    /// The group may act, as long as the node says.
+    /// The group may act while the node's lease is valid.
     acts: bool,
-    /// When the last of its mail comes.
+    /// The delivery time of the last queued message.
     last: Mono,
 }
 
-/// See the module.
+/// The two replica nodes, with their connections and clients.
 pub(super) struct Pair {
     nodes: [Node; 2],
-    /// Connections of which somebody has an end.
+    /// The connections that have at least one open end.
     lines: BTreeMap<u32, Line>,
-    /// How many there were.
+    /// The number of connections so far.
     count: u32,
     is_meeting: bool,
-    /// Nobody connects until then.
+    /// No connection can be made before this time.
     cut_until: Mono,
     users: Users,
-    /// Nobody has written yet.
+    /// The disks are new, and nothing has been written yet.
     is_new: bool,
     random: SeededRandom,
 }
@@ -112,7 +113,7 @@ fn us(n: u64) -> Duration {
 }
 
 impl Pair {
-    /// Both nodes are off, and have new disks.
+    /// Creates both nodes, powered off and with new disks.
     pub fn new(cluster: &Cluster, seed: u64) -> Pair {
         let mut random = SeededRandom::new(seed ^ 0x7265_706c);
         let is_volatile = random.one_in(2);
@@ -128,12 +129,12 @@ impl Pair {
         }
     }
 
-    /// Whether a node runs, and is not paused.
+    /// Whether a node is running and not paused.
     fn is_awake(&self, cluster: &Cluster, node: usize) -> bool {
         self.nodes[node].live.is_some() && cluster.machines[&NODES[node]].paused <= cluster.now()
     }
 
-    /// Lets both nodes do what they can do now.
+    /// Runs both nodes until neither can make progress.
     fn work(&mut self, cluster: &mut Cluster) {
         loop {
             let mut moved = false;
@@ -149,7 +150,7 @@ impl Pair {
         self.meet_soon(cluster);
     }
 
-    /// When there is something to do by itself.
+    /// Returns when the next timer expires.
     fn due(&self, cluster: &Cluster) -> Mono {
         let of = |node: usize| {
             let paused = Mono::from_nanos(cluster.machines[&NODES[node]].paused);
@@ -181,7 +182,7 @@ impl Pair {
 }
 
 impl Cluster {
-    /// Calls the pair, where there is one.
+    /// Calls the replica pair, if the scenario has one.
     fn replicated<T>(&mut self, call: impl FnOnce(&mut Pair, &mut Cluster) -> T) -> Option<T> {
         let mut pair = self.pair.take()?;
         let result = call(&mut pair, self);
@@ -193,12 +194,12 @@ impl Cluster {
         self.time.after(after, What::Replica(event));
     }
 
-    /// When the pair has something to do by itself.
+    /// Returns when the pair's next timer expires.
     pub(super) fn replica_due(&self) -> Mono {
         self.pair.as_ref().map_or(Mono::NEVER, |pair| pair.due(self))
     }
 
-    /// Something happens to the pair; nothing: its time has come.
+    /// Delivers an event to the pair. `None` means that a timer has expired.
     pub(super) fn at_replica(&mut self, event: Option<Event>) {
         self.replicated(|pair, cluster| match event {
             Some(event) => pair.happen(cluster, event),
@@ -206,21 +207,21 @@ impl Cluster {
         });
     }
 
-    /// A node's machine has started.
+    /// Starts the replicator of a node whose host has booted.
     pub(super) fn replica_starts(&mut self, id: NodeId) {
         let Some(node) = NODES.iter().position(|&n| n == id).filter(|_| self.pair.is_some()) else { return };
         self.with(id, |n, cx| n.join(cx, GROUP));
         self.replicated(|pair, cluster| pair.start(cluster, node));
     }
 
-    /// Its power is gone.
+    /// Stops the replicator of a node whose host has lost power.
     pub(super) fn replica_stops(&mut self, id: NodeId) {
         let Some(node) = NODES.iter().position(|&n| n == id) else { return };
         self.machine(id).post = Post::default();
         self.replicated(|pair, cluster| pair.crash(cluster, node));
     }
 
-    /// The group of a node hears something: its thread will, a little later.
+    /// Handles a group event on a node, and queues it for the listener thread.
     pub(super) fn replica_hears(&mut self, id: NodeId, news: News) {
         let Some(node) = NODES.iter().position(|&n| n == id) else { return };
         match news {
@@ -233,7 +234,7 @@ impl Cluster {
         self.post(node, Mail::News(news));
     }
 
-    /// Puts something into the mail of a node's thread, which reads it in order.
+    /// Queues a message for a node's listener thread, which processes messages in order.
     fn post(&mut self, node: usize, mail: Mail) {
         let late = self.random.time(us(20), us(3000));
         let now = self.time.now();
@@ -243,7 +244,7 @@ impl Cluster {
         self.time.at(at, What::Replica(Event::Mail { node, incarnation, mail }));
     }
 
-    /// Whether a node may answer users at this moment: `ha_engine::Group::may_act`.
+    /// Whether a node may complete client requests now, as in `ha_engine::Group::may_act`.
     fn may_act(&self, node: usize) -> bool {
         let machine = &self.machines[&NODES[node]];
         let until = machine.node.as_ref().and_then(ClusterNode::acts_until).filter(|_| machine.post.acts);

@@ -1,4 +1,4 @@
-//! A node's replicator: the product's machines, and what is threads, sockets and an admin's doing there.
+//! A node's replicator: the production state machines, with simulated threads, sockets and administrator actions.
 
 use std::time::Duration;
 
@@ -19,15 +19,15 @@ use super::{Cluster, Event, GROUP, Mail, Mutation, NODES, Pair, us};
 use crate::Failure;
 
 const NAME: &str = "r0";
-/// What a disk has for data: more extents than its activity log has slots for.
+/// The size of a disk's data area, which has more extents than the activity log has slots.
 pub(super) const EXTENTS: u64 = 9;
 pub(super) const EXTENT: u64 = 4 << 20;
-/// And for metadata.
+/// The size of a disk's metadata area.
 const REST: u64 = 256 << 10;
-/// Until held answers, and devices that are to be primary again, are looked at once more.
+/// The interval for rechecking held completions and devices that should become primary again.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// What a disk does wrong on purpose: it loses what it is to write.
+/// A deliberate bug that makes a disk drop data writes.
 pub(super) struct LoseWrites;
 
 impl Lies for LoseWrites {
@@ -42,23 +42,23 @@ impl Lies for LoseWrites {
     }
 }
 
-/// What a start of a node has.
+/// The state of a running node.
 pub(super) struct Live {
     pub machine: Machine<LoseWrites>,
     pub guard: Guard,
     referee: Referee,
-    /// The connection that it has, or is greeting the other one on, and when the other one was heard last.
+    /// The established connection, the connection in handshake, and when the peer last replied.
     pub line: Option<u32>,
     pub greets: Option<u32>,
     pub heard: Mono,
-    /// When it was asked last whether it is there.
+    /// When the peer was last pinged.
     pub listened: Mono,
-    /// When its guard was looked at last.
+    /// When the guard was last polled.
     looked: Mono,
     has_failed: bool,
 }
 
-/// See the module.
+/// A replica node: its clock, its disk and, while it runs, its state.
 pub(super) struct Node {
     clock: Clock,
     pub disk: FaultDevice,
@@ -84,7 +84,7 @@ impl Node {
         self.live.as_ref().and_then(|live| live.machine.resource.state(0)).unwrap_or(NOTHING)
     }
 
-    /// When it is to be called, by the world's clock.
+    /// Returns when the node's next timer expires, in simulation time.
     pub fn due(&self) -> Mono {
         let Some(live) = &self.live else { return Mono::NEVER };
         let own = live.machine.next_due().unwrap_or(Mono::NEVER).min(live.referee.due());
@@ -100,7 +100,7 @@ impl Node {
         }
     }
 
-    /// Calls the device's machine, which keeps to the node's clock.
+    /// Calls the device's state machine with the node's local time.
     pub fn call(&mut self, now: Mono, call: impl FnOnce(&mut Resource, &mut replicator_peer::Cx<'_>)) {
         let now = self.clock.local(now);
         if let Some(live) = &mut self.live {
@@ -110,7 +110,7 @@ impl Node {
 }
 
 impl Pair {
-    /// As `Replicator::restore` has it: the device is as it was configured, and to be primary again.
+    /// Starts a node as `Replicator::restore` does: the device is configured as before, and should become primary again.
     pub fn start(&mut self, cluster: &mut Cluster, node: usize) {
         let now = cluster.time.now();
         let own = &mut self.nodes[node];
@@ -130,7 +130,7 @@ impl Pair {
         };
         live.guard.set_returns(0, true);
         live.machine.call(local, |r, cx| r.disconnected(cx, Conn::WFConnection));
-        // What it knew when it was here last may be old.
+        // The node's state from its previous run may be stale.
         live.machine.call(local, Resource::give_up);
         let acts = live.referee.know(local, NAME, NODES[1 - node]);
         own.live = Some(live);
@@ -148,7 +148,7 @@ impl Pair {
         cluster.trace.say(cluster.time.now(), format_args!("replica {node}: off"));
     }
 
-    /// Lets a node do what it can do now. Whether there was anything.
+    /// Runs one loop iteration of a node. Returns whether it made progress.
     pub fn turn(&mut self, cluster: &mut Cluster, node: usize) -> bool {
         let now = cluster.time.now();
         let own = &mut self.nodes[node];
@@ -175,7 +175,7 @@ impl Pair {
         moved
     }
 
-    /// As the engine does it each [`LOOK`].
+    /// Polls the guard every [`LOOK`], as the engine does.
     fn tend_guard(&mut self, cluster: &mut Cluster, node: usize) {
         let now = cluster.time.now();
         let state = self.nodes[node].state();
@@ -230,7 +230,7 @@ impl Pair {
                     && new.connection == Conn::Connected
                     && new.disk < DiskState::UpToDate =>
             {
-                // As an admin would: both disks are new and have the same content.
+                // Skip the initial sync as an administrator would, because both disks are new and identical.
                 self.is_new = false;
                 self.nodes[node].call(now, |r, cx| r.wish(cx, 0, Wish::DisksAreEqual));
             }
@@ -243,7 +243,7 @@ impl Pair {
                 let own = &mut self.nodes[node];
                 own.disk.clear_all();
                 if own.live.as_mut().is_some_and(|live| std::mem::take(&mut live.has_failed)) {
-                    // Nobody uses it as it is: what was only in its cache is gone.
+                    // The failed disk does not return unchanged: data that was only in its cache is lost.
                     own.disk.crash(InFlight::Die);
                 }
                 let incarnation = cluster.machines[&NODES[node]].incarnation;
@@ -254,7 +254,7 @@ impl Pair {
         }
     }
 
-    /// The thread of the group reads something.
+    /// The group's listener thread processes a message.
     pub fn open_mail(&mut self, cluster: &mut Cluster, node: usize, mail: Mail) {
         let state = self.nodes[node].state();
         let local = self.nodes[node].clock.local(cluster.time.now());
@@ -275,7 +275,7 @@ impl Pair {
         for act in acts {
             match act {
                 Act::Tell(_, word) => self.heed(cluster, node, word),
-                // What is not taken is said again.
+                // A message that is not accepted is sent again later.
                 Act::Say(bytes) => {
                     cluster.with(NODES[node], |n, cx| n.send(cx, GROUP, &bytes).is_ok());
                 }
@@ -286,7 +286,7 @@ impl Pair {
         }
     }
 
-    /// As the engine does it, before it answers the thread.
+    /// Applies a verdict as the engine does before it replies to the listener thread.
     fn heed(&mut self, cluster: &mut Cluster, node: usize, word: Word) {
         let now = cluster.time.now();
         let word = match (word, cluster.mutation) {
@@ -317,7 +317,7 @@ impl Pair {
         }
     }
 
-    /// Does what the machine wants, until it wants nothing.
+    /// Executes the state machine's outputs until it has none left.
     fn settle(&mut self, cluster: &mut Cluster, node: usize) {
         loop {
             let outputs = self.nodes[node].live.as_mut().map(|live| live.machine.drain()).unwrap_or_default();

@@ -1,10 +1,11 @@
-//! Users of both nodes: what they ask, and whether the answers can be those of one disk.
+//! The clients of both nodes, and the check that their results are consistent with a single disk.
 //!
-//! Writes are durable once they are answered: where the disks have caches, they are FUA. So nothing that was answered may be gone,
-//! however many nodes lost their power.
+//! Acknowledged writes are durable, because they use FUA if the disks have caches. No acknowledged write may therefore be lost,
+//! however many nodes lose power.
 //!
-//! One thing is not asked: while both are connected, a user may see a write of the other node that never has an answer, and that is gone
-//! if only that node's disk counts in the end. DRBD's protocol has no word for a write that both disks have.
+//! There is one exception. While the nodes are connected, a client may read an unacknowledged write of the other node, and that
+//! write is lost if only that node's disk counts in the end. DRBD's protocol has no message that says that both disks have a
+//! write.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -20,42 +21,42 @@ use super::{Cluster, Event, Pair, us};
 use crate::Failure;
 
 const BLOCK: u64 = 4096;
-/// Few, so that requests meet.
+/// The number of blocks used per extent. It is small so that requests collide.
 const BLOCKS_EACH: u64 = 2;
-/// Requests of a node that wait, beyond which its users ask for nothing.
+/// The maximum number of outstanding requests per node.
 const OPEN_MAX: usize = 12;
 
 #[derive(Debug)]
 enum Asked {
     Write(Vec<u64>),
-    /// With when it began.
+    /// The blocks and the start time of a read.
     Read(Vec<u64>, u64),
 }
 
-/// See the module.
+/// The clients' outstanding requests and the history of each block.
 pub(super) struct Users {
     registers: BTreeMap<u64, Register>,
-    /// What waits for an answer, by whom.
+    /// The outstanding requests, with the node of each.
     asked: BTreeMap<u64, (usize, Asked)>,
-    /// Writes that never had an answer, by whom, since both nodes met last.
+    /// The writes that were never acknowledged since the last handshake, with the node of each.
     lost: BTreeMap<u64, usize>,
-    /// Counts everything that they do, as the time of their history.
+    /// The logical clock of the history, which counts the clients' actions.
     clock: u64,
     is_durable: bool,
     answers: Rc<Collector>,
-    /// They read nothing more, and then ask for nothing more.
+    /// `only_write` stops the clients' reads, and `rest` then stops all their requests.
     pub only_write: bool,
     pub rest: bool,
-    /// Answers since somebody looked.
+    /// The number of successful completions on each node since the last reset.
     pub answered: [u32; 2],
 }
 
-/// All blocks that users have.
+/// Returns all blocks that the clients use.
 pub(super) fn blocks() -> std::ops::Range<u64> {
     0..EXTENTS * BLOCKS_EACH
 }
 
-/// Where a block lies.
+/// Returns the byte offset of a block.
 pub(super) fn place(number: u64) -> u64 {
     number / BLOCKS_EACH * EXTENT + number % BLOCKS_EACH * BLOCK
 }
@@ -75,42 +76,42 @@ impl Users {
         }
     }
 
-    /// Nobody waits for an answer.
+    /// Whether no request is outstanding.
     pub fn are_served(&self) -> bool {
         self.asked.is_empty()
     }
 
-    /// A node lost its power, and its users with it.
+    /// Marks the outstanding requests of a node that lost power as lost.
     pub fn forget(&mut self, node: usize) {
         let lost = &mut self.lost;
         self.asked.retain(|name, (of, _)| *of != node || lost.insert(*name, node).is_some());
     }
 
-    /// Both nodes have met: what a disk has now is there to stay, or is copied over before anybody reads it.
+    /// Called at a handshake. From now on, a disk's data either stays or is overwritten by resync before any client reads it.
     pub fn meet(&mut self) {
         self.lost.clear();
     }
 
-    /// Whether it is a write of the other node without an answer.
+    /// Whether `value` is an unacknowledged write of the other node.
     fn is_open(&self, value: u64, reader: usize) -> bool {
         let writer = self.asked.get(&value).map(|(writer, _)| writer).or_else(|| self.lost.get(&value));
         writer.is_some_and(|&writer| writer != reader)
     }
 
-    /// Somebody saw what a block has.
+    /// Records and checks a read of a block.
     pub fn has_read(&mut self, block: u64, value: u64, begin: u64) -> Result<(), Failure> {
         let register = self.registers.entry(block).or_default();
         let legal = register.read(value, begin, self.clock);
         legal.map_err(|why| Failure(format!("users do not see one disk: block {block}: {why}")))
     }
 
-    /// What both disks have in the end is what users know of.
+    /// Checks a block's final on-disk value against the history.
     pub fn has_now(&mut self, block: u64, value: u64) -> Result<(), Failure> {
         self.clock += 1;
         self.has_read(block, value, self.clock)
     }
 
-    /// Whether all of it could have happened in one order.
+    /// Checks that the history of each block is linearizable.
     pub fn check(&self) -> Result<(), Failure> {
         self.registers.iter().try_for_each(|(block, register)| {
             let legal = register.check();
@@ -124,7 +125,7 @@ impl Users {
             return Err(Failure(format!("a second answer to {request:?}")));
         };
         if request.result.is_err() {
-            // Nobody knows whether it was written.
+            // It is unknown whether the failed write took effect.
             self.lost.insert(name, node);
             return Ok(());
         }
@@ -151,23 +152,23 @@ impl Users {
     }
 }
 
-/// What a block begins with.
+/// Returns the first eight bytes of a block as a number.
 pub(super) fn first(bytes: &[u8]) -> u64 {
     bytes.first_chunk().map_or(0, |word| u64::from_le_bytes(*word))
 }
 
 impl Pair {
-    /// A user of a node wants something.
+    /// Issues a client request on a node.
     pub fn ask(&mut self, cluster: &mut Cluster, node: usize) {
         if self.nodes[node].live.is_none() {
             return;
         }
-        // Now and then nobody wants anything for a while, and then many do.
+        // Mix occasional idle periods with bursts of requests.
         let most = if self.random.one_in(20) { 400_000 } else { 12_000 };
         let after = self.random.time(us(0), us(most));
         cluster.plan(after, Event::User(node));
         let open = self.users.asked.values().filter(|(of, _)| *of == node).count();
-        // The door is closed to others.
+        // The I/O gate is closed unless the node is primary.
         let is_open = self.nodes[node].state().role == Role::Primary && !self.is_new;
         if self.users.rest || !is_open || open >= OPEN_MAX {
             return;
@@ -195,7 +196,7 @@ impl Pair {
         self.nodes[node].call(cluster.time.now(), |r, cx| r.submit(cx, 0, request));
     }
 
-    /// A user has an answer.
+    /// Completes a client request and checks its result.
     pub fn finish(
         &mut self,
         cluster: &mut Cluster,
