@@ -1,60 +1,60 @@
-//! What is switched on in a simulated cluster.
+//! The scenarios of the cluster simulator.
 
 use super::stories::Story;
 
-/// See the module.
+/// The features and faults that are enabled in a simulated cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
-    /// For the command line.
+    /// The name used on the command line.
     pub name: &'static str,
-    /// What it is for.
+    /// A one-line description.
     pub about: &'static str,
-    /// How many nodes; the seed chooses one of them.
+    /// The possible cluster sizes, of which the seed chooses one.
     pub nodes: &'static [u32],
-    /// How many accidents there are.
+    /// The number of faults.
     pub accidents: u32,
-    /// Nodes crash, and start again with what was stored.
+    /// Nodes crash and restart with their persisted state.
     pub crashes: bool,
-    /// Nodes are set up anew: nothing is left of what they had stored.
+    /// Nodes are reinstalled and lose all their persisted state.
     pub renewals: bool,
-    /// Nodes stop for a while and go on as if nothing had been.
+    /// Nodes pause for a while and then resume without noticing.
     pub pauses: bool,
-    /// Halves, single pairs, one direction, a deaf node.
+    /// The network is partitioned: into halves, between single pairs, in one direction, or so that a node receives nothing.
     pub partitions: bool,
-    /// Datagrams are lost, come twice and late.
+    /// Datagrams are lost, duplicated and delayed.
     pub noise: bool,
-    /// Fence devices fail, hang, and answer when nobody waits any more; stable storage is slow; calendars jump.
+    /// Fence devices fail, hang or reply after the timeout, stable storage is slow, and wall clocks jump.
     pub devices: bool,
-    /// Nodes leave, and come again.
+    /// Nodes leave and rejoin.
     pub leaves: bool,
     /// cluster.conf changes.
     pub configures: bool,
-    /// All accidents happen to one node: the others have to stay together.
+    /// All faults affect one node, and the other nodes must stay together.
     pub one: bool,
-    /// One node at a time crashes, and the others have to go on within the budget that they say.
+    /// One node crashes at a time, and the others must continue within their stated failover budget.
     pub budget: bool,
-    /// Two nodes lose each other for moments that are shorter than the delay before fencing: nothing comes of it.
+    /// Two nodes lose contact for less than the delay before fencing, which must have no consequences.
     pub moments: bool,
-    /// Two of three nodes have a replicated device, and both are its primary.
+    /// Two of three nodes have a dual-primary replicated device.
     pub replica: bool,
-    /// All nodes use the volumes of one group.
+    /// All nodes use the volumes of one volume group.
     pub volumes: bool,
-    /// There is a quorum disk.
+    /// Whether there is a quorum disk.
     pub disk: Disk,
     /// All nodes but one die, one after the other.
     pub last: bool,
-    /// In place of accidents at random.
+    /// A scripted story that replaces the random faults.
     pub story: Option<Story>,
 }
 
 /// Whether there is a quorum disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disk {
-    /// None.
+    /// Never.
     No,
-    /// In some worlds, and then it has accidents too.
+    /// For some seeds, and then the disk has faults too.
     Some,
-    /// In all.
+    /// For all seeds.
     Always,
 }
 

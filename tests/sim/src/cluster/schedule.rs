@@ -1,4 +1,5 @@
-//! The accidents of a world: drawn from its seed before it begins, so that some can be left out when a failure is looked into.
+//! The fault schedule of a simulation. It is generated from the seed in advance, so that faults can be omitted when investigating
+//! a failure.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,65 +11,65 @@ use super::Scenario;
 use super::scenario::Disk;
 use super::stories::Story;
 
-/// What goes wrong. What an accident's `what` and `ms` mean follows each.
+/// The kind of a fault. Each variant explains the meaning of the fault's `what` and `ms`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A node loses power; it starts again after `ms`.
+    /// A node loses power and restarts after `ms`.
     Crash,
-    /// A node's process ends, and its machine lives.
+    /// A node's process exits while its host stays up.
     End,
-    /// All lose power at once, and start again one after the other within `ms`.
+    /// All nodes lose power at once, and restart one by one within `ms`.
     Blackout,
-    /// A node loses power and its disk; it starts again after `ms` as if it were new.
+    /// A node loses power and its disk, and restarts as a new node after `ms`.
     Renew,
-    /// A node does nothing for `ms`, and goes on as if nothing had been.
+    /// A node pauses for `ms`, and then resumes without noticing.
     Pause,
-    /// The same, and its clock stands still meanwhile: a virtual machine that its host stops. Where a quorum disk is shared, the
-    /// clock goes on.
+    /// Like `Pause`, but the node's clock stops too, as in a suspended virtual machine. With a quorum disk, the clock keeps
+    /// running.
     Freeze,
-    /// The nodes of the bits `what` and the others do not reach each other.
+    /// The nodes in the bit mask `what` are partitioned from the others.
     Halves,
-    /// A node and node `what` do not reach each other.
+    /// A node and node `what` cannot reach each other.
     Pair,
-    /// A node does not reach node `what`, which reaches it.
+    /// A node cannot reach node `what`, but the reverse direction works.
     OneWay,
-    /// A node hears nobody, and is heard.
+    /// A node receives nothing, but can still send.
     Deaf,
-    /// Nobody hears a node, which hears all.
+    /// A node cannot send, but still receives everything.
     Mute,
-    /// Address `what` of a node is dead.
+    /// A node's address number `what` is unreachable.
     Path,
-    /// A node and node `what` (0: everybody) lose each other and come back, each for `ms`.
+    /// The link between a node and node `what` (0: all nodes) alternates between down and up, for `ms` each.
     Flap,
-    /// Of a thousand datagrams `what` are lost; others come twice or late.
+    /// `what` datagrams per thousand are lost, and others are duplicated or delayed.
     Noise,
-    /// The storage, asked to fence: fails, hangs, or is late (1 to 3).
+    /// Fence requests to the storage fail (`what` = 1), hang (2) or are answered late (3).
     Storage,
-    /// The power switches, alike.
+    /// Like `Storage`, for the power switches.
     Power,
     /// Each write to a node's stable storage takes up to `ms`.
     SlowStore,
-    /// A node's calendar jumps by `what` hours, back where `ms` is odd.
+    /// A node's wall clock jumps by `what` hours, backwards if `ms` is odd.
     Calendar,
-    /// A node does not reach the quorum disk.
+    /// A node cannot reach the quorum disk.
     DiskCut,
-    /// Of a thousand reads and writes of the quorum disk `what` go wrong.
+    /// `what` reads and writes per thousand fail on the quorum disk.
     DiskTrouble,
-    /// A node leaves, and comes again after `ms`.
+    /// A node leaves, and rejoins after `ms`.
     Leave,
-    /// A node wants another cluster.conf, and node `what` (0: nobody) at the same time another one; `ms` are dice for what they
-    /// change.
+    /// A node proposes a new cluster.conf, and node `what` (0: none) concurrently proposes another. `ms` is a random number that
+    /// selects the changes.
     Configure,
-    /// The connection of a replicated device breaks, and cannot be made again for `ms`; a node notices at once. Those of a node's lock
-    /// manager do the same.
+    /// The replication connection breaks and cannot be re-established for `ms`, and one node notices immediately. The connections
+    /// of that node's lock manager also break.
     Line,
-    /// The disk of a replicated device errs, hangs, or is slower by `ms` (1 to 3).
+    /// The disk of a replicated device fails (`what` = 1), hangs (2) or is slower by `ms` (3).
     Medium,
-    /// Everything that lasts is over.
+    /// All ongoing faults end.
     Calm,
 }
 
-/// All kinds, by the names that a schedule is written with.
+/// All kinds, with the names used in the text form of a schedule.
 const NAMES: [(Kind, &str); 25] = [
     (Kind::Crash, "crash"),
     (Kind::End, "end"),
@@ -103,25 +104,25 @@ impl Kind {
     }
 }
 
-/// An accident. As text it is `KIND-NODE-WHAT-MS-AFTER`.
+/// A fault. Its text form is `KIND-NODE-WHAT-MS-AFTER`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Accident {
-    /// How long nothing happens before it, milliseconds.
+    /// The delay since the previous fault, in milliseconds.
     pub after_ms: u32,
-    /// What happens.
+    /// The kind of fault.
     pub kind: Kind,
-    /// To whom.
+    /// The affected node.
     pub node: NodeId,
-    /// See [`Kind`].
+    /// A parameter whose meaning depends on the [`Kind`].
     pub what: u32,
-    /// See [`Kind`]; milliseconds.
+    /// A time in milliseconds whose meaning depends on the [`Kind`].
     pub ms: u32,
 }
 
-/// Accidents in order, as a command's argument too.
+/// A sequence of faults, which can also be given as a command-line argument.
 pub type Schedule = world::Schedule<Accident>;
 
-/// That of a seed, for `nodes` nodes with `paths` addresses each. All of it happens to `bad`, where there is one.
+/// Generates a seed's schedule for `nodes` nodes with `paths` addresses each. If `bad` is set, all faults affect that node.
 pub(super) fn draw(
     scenario: &Scenario,
     random: &mut SeededRandom,
@@ -160,13 +161,13 @@ impl Draw<'_> {
         self.random.below(u64::from(bound)) as u32
     }
 
-    /// The first two nodes lose each other, or have each other again.
+    /// Returns a fault that cuts or restores the link between the first two nodes.
     fn moment(&mut self, ends: bool) -> Accident {
         let (kind, after_ms) = if ends { (Kind::Calm, 1 + self.below(1800)) } else { (Kind::Pair, 1500) };
         Accident { after_ms, kind, node: NodeId(1), what: 2, ms: 0 }
     }
 
-    /// The next one of a story.
+    /// Returns the next fault of a story.
     fn told(&mut self, story: Story, node: u32) -> Accident {
         let kinds = match story {
             Story::Leavers => [Kind::Leave; 3],
@@ -176,7 +177,7 @@ impl Draw<'_> {
         };
         let kind = kinds[self.below(3) as usize];
         let ms = if kind == Kind::Pause { 500 + self.below(6000) } else { self.below(4000) };
-        // Broadcasts take about a millisecond, and devices up to a second.
+        // Vary the scale, because broadcasts take about a millisecond and fence devices up to a second.
         let ms = if story == Story::Fenced { ms >> self.below(13) } else { ms };
         Accident { after_ms: 1 + self.below(1500), kind, node: NodeId(node), what: 0, ms }
     }
@@ -187,11 +188,11 @@ impl Draw<'_> {
             Line, Medium, Mute, Noise, OneWay, Pair, Path, Pause, Power, Renew, SlowStore, Storage,
         };
         let after_ms = 1 + self.below(1500);
-        // Where a single pair is cut, nobody can say which of the two is bad.
+        // If a single pair is cut, it is impossible to tell which of the two nodes is faulty.
         let one = self.bad.is_some();
         let groups: [(bool, &[Kind]); 12] = [
             (s.crashes, &[Crash, Crash, End]),
-            // An answer of a node whose clock stood still tells nobody that its time is over.
+            // A node whose clock was stopped would answer requests without knowing that its lease has expired.
             (s.pauses, if s.replica || s.volumes { &[Pause] } else { &[Pause, Freeze] }),
             (
                 s.partitions,
@@ -216,7 +217,7 @@ impl Draw<'_> {
         let kind = group[self.below(group.len() as u32) as usize];
         let kind = if kind == Crash && !one && self.below(12) == 0 { Kind::Blackout } else { kind };
         let node = self.bad.unwrap_or(NodeId(1 + self.below(self.nodes)));
-        // Where more than one forgets everything, nobody can know what was agreed.
+        // Always reinstall the same node. If several lose their state, the cluster cannot know what was agreed.
         let node = if kind == Renew { NodeId(self.nodes) } else { node };
         let other = 1 + (node.0 + self.below(self.nodes - 1)) % self.nodes;
         let (what, ms) = match kind {
@@ -232,7 +233,7 @@ impl Draw<'_> {
             Path => (self.below(self.paths), 0),
             Noise | DiskTrouble => (self.below(200), 0),
             Storage | Power => (1 + self.below(3), 0),
-            // A disk may as well hang.
+            // A disk may also hang.
             SlowStore if self.below(4) == 0 => (0, self.below(8000)),
             SlowStore => (0, self.below(500)),
             Configure => (if self.below(3) == 0 { other } else { 0 }, self.below(1000)),
@@ -244,7 +245,7 @@ impl Draw<'_> {
 }
 
 impl Accident {
-    /// In words.
+    /// Describes the fault in prose.
     pub fn words(&self) -> String {
         let Accident { after_ms, kind, node, what, ms } = *self;
         let mood = ["works", "fails", "hangs", "is late"].get(what as usize).copied().unwrap_or("works");

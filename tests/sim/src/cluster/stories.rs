@@ -1,4 +1,4 @@
-//! Accidents that have an end which is known: what has to follow from each is looked at before the next one.
+//! Scripted faults with known outcomes. Each outcome is checked before the next fault.
 
 use base::{Entropy, Incarnation, NodeId};
 use ha_node::{Last, Node};
@@ -8,27 +8,27 @@ use super::schedule::{Accident, Kind};
 use super::{Cluster, MS, Mutation, S};
 use crate::{Failure, fail};
 
-/// Until all that are left go on after somebody left for good.
+/// The time for the remaining nodes to continue after a node has left permanently.
 const GOODBYE: u64 = 8 * S;
-/// Until one of two nodes that starts alone has fenced the other one, whatever it knew.
+/// The time for one of two nodes that starts alone to fence its peer, whatever its persisted state.
 const ALONE: u64 = 90 * S;
-/// How long two nodes that start do not hear each other.
+/// How long two starting nodes stay partitioned.
 const APART: u64 = 60 * S;
-/// Until the others go on without a node whose process ended: far below the token.
+/// The time for the others to continue without a node whose process has exited. It is far below the token timeout.
 const NOTICE: u64 = 3 * S;
-/// Until the others go on after a member was to be fenced.
+/// The time for the others to continue after a request to fence a member.
 const FAILOVER: u64 = 15 * S;
 
-/// What a world is about.
+/// The script that a simulation follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Story {
-    /// Nodes leave for good, until one is left: it stays quorate.
+    /// Nodes leave permanently until one is left, which must stay quorate.
     Leavers,
-    /// One of two nodes starts, and the other one is not there, or cut off.
+    /// One of two nodes starts while its peer is down or unreachable.
     Starts,
-    /// Processes end while their machines live, and others only stand still.
+    /// Some processes exit while their hosts stay up, and others are only paused.
     Ended,
-    /// An operator has a live member fenced, by storage or by a switch that really ends it.
+    /// An operator fences a live member, through the storage or through a switch that really powers it off.
     Fenced,
 }
 
@@ -37,7 +37,7 @@ fn is_active(machine: &Machine) -> bool {
 }
 
 impl Cluster {
-    /// One accident, and what has to follow.
+    /// Injects one fault and checks its outcome.
     pub(super) fn tell(&mut self, story: Story, accident: &Accident) -> Result<(), Failure> {
         let ids = self.ids();
         let Some(&node) = ids.iter().find(|id| **id == accident.node) else { return Ok(()) };
@@ -69,7 +69,7 @@ impl Cluster {
             return Ok(());
         }
         let machine = self.machine(node);
-        // It does not start again by itself.
+        // The node does not restart automatically.
         (machine.broken, machine.uses) = (true, None);
         let keeps = self.mutation == Some(Mutation::KeepVotes);
         self.with(node, |n, cx| if keeps { n.leave(cx) } else { n.resign(cx) });
@@ -81,7 +81,8 @@ impl Cluster {
         self.wait(GOODBYE, &what, |c| c.machines.values().filter(|m| !m.broken).all(goes_on))
     }
 
-    /// `away` is off for good, at the same moment as the other one or before it, or only cut off; then that one starts.
+    /// Starts a node while its peer `away` is unavailable. The peer is permanently off, since the same moment or earlier, or only
+    /// cut off.
     fn start_alone(&mut self, away: NodeId, kind: Kind, rest: u64) -> Result<(), Failure> {
         let other = self.ids().into_iter().find(|id| *id != away).unwrap_or(away);
         if kind == Kind::Pair {
@@ -101,7 +102,7 @@ impl Cluster {
         let after = self.random.below(S);
         self.push(after, super::What::Boot(other));
         if kind == Kind::Pair || fights {
-            // Whoever shoots whom: there is one side at a time.
+            // Whichever node wins the fence race, only one may be quorate at a time.
             self.talk_for(APART)?;
         } else {
             let what = format!("node {other}, which started alone, has not gone on without node {away}");
@@ -111,7 +112,7 @@ impl Cluster {
         self.come_together()
     }
 
-    /// Nobody takes it for dead: it is silent, and refuses nothing.
+    /// Pauses a node. No other node may declare it dead, because it is silent but does not refuse datagrams.
     fn stand_still(&mut self, node: NodeId, time: u64) -> Result<(), Failure> {
         let views = |c: &Cluster| {
             let others = c.machines.values().filter(|m| m.id != node);
@@ -127,8 +128,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Has `victim` fenced, and expects the others to go on without it. After `delay` it may also crash or be cut off, so that any
-    /// step of the fencing can be the one that is never delivered.
+    /// Fences `victim` and expects the others to continue without it. After `delay` the victim may also crash or be cut off, so
+    /// that any step of the fencing can be the one that is never delivered.
     fn fence_member(&mut self, victim: NodeId, kind: Kind, delay: u64) -> Result<(), Failure> {
         let ids = self.ids();
         let requester = ids[self.random.below(ids.len() as u64) as usize];
@@ -136,7 +137,7 @@ impl Cluster {
         if self.with(requester, |node, cx| node.fence(cx, victim)) != Some(Ok(())) {
             fail!("node {requester} refuses to have node {victim} fenced");
         }
-        // It does not boot again when the switch turns it on.
+        // The victim does not boot when the switch turns it back on.
         self.machine(victim).broken = true;
         self.run_until(self.now() + delay)?;
         match kind {

@@ -1,5 +1,6 @@
-//! A host: what the initiator's engine is, on a virtual clock. It drives real sessions, one for each portal, scans their
-//! units, joins those with the same designator into one disk, and carries commands, sockets and times between them.
+//! A simulated initiator host, which plays the role of the initiator's engine on a virtual clock. It drives one real session per
+//! portal, scans their LUNs, merges LUNs with the same designator into one disk, and passes commands, socket data and timers
+//! between them.
 //!
 //! ```text
 //!   submit ─▶ Disk ── Issue ─▶ Session ── take_tx ─▶ link
@@ -7,8 +8,8 @@
 //!   finished ──┴──── Completed ◀──────────────┴──┴─ rx_done
 //! ```
 //!
-//! It checks what the machines promise to their engine: a command completes once, a connection closes once, a deadline that
-//! was met moves. [`Mutation`]s make it do one thing wrong each: they are how the simulator is tested.
+//! It checks the state machines' contract with their engine: a command completes once, a connection closes once, and an expired
+//! deadline advances. Each [`Mutation`] adds one deliberate bug, to test the simulator itself.
 
 mod mutation;
 mod sockets;
@@ -38,7 +39,7 @@ use sockets::{Returning, Socket};
 use world::Trace;
 use world::streams::{LinkId, Streams};
 
-/// Calls a session's machine with the host's context.
+/// Calls a session's state machine with the host's context.
 macro_rules! session {
     ($self:ident, $at:expr, $method:ident $(, $arg:expr)*) => {{
         let mut cx = initiator_session::Cx { now: $self.now, pool: &$self.pool, entropy: &mut $self.entropy };
@@ -47,60 +48,60 @@ macro_rules! session {
 }
 use session;
 
-/// Turns of one pump before it is taken to be endless.
+/// The number of iterations after which one pump is considered an endless loop.
 const TURNS_MAX: u32 = 100_000;
 
-/// What a host is like.
+/// The configuration of a host.
 #[derive(Clone, Debug)]
 pub struct HostConfig {
-    /// Where its sessions go, one each.
+    /// The portals, with one session each.
     pub portals: Vec<SocketAddr>,
-    /// Times of its sessions.
+    /// The sessions' timeouts.
     pub timeouts: Timeouts,
-    /// What they propose.
+    /// The parameters that the sessions propose.
     pub settings: Settings,
-    /// Connections of each.
+    /// The number of connections per session.
     pub connections: u16,
-    /// Commands of each.
+    /// The maximum number of outstanding commands per session.
     pub commands_max: u32,
-    /// How its disks behave.
+    /// The configuration of the disks.
     pub disk: DiskConfig,
-    /// What it does wrong.
+    /// The deliberate bug, if any.
     pub mutation: Option<Mutation>,
 }
 
-/// A session with what hangs on it.
+/// A session with its scan, paths and connections.
 struct Carrier {
     session: Option<Session>,
-    /// When it is started again, where there is none.
+    /// When to start a new session if there is none.
     again: Mono,
     up: bool,
-    /// Under way.
+    /// The scan in progress.
     scan: Option<Scan>,
     scanning: bool,
-    /// When the next scan is wanted.
+    /// When the next scan is due.
     scan_at: Mono,
-    /// Its disks' paths by LUN field.
+    /// The session's disk paths, by LUN field.
     paths: BTreeMap<u64, PathId>,
-    /// Connections that were asked for and not closed.
+    /// The connections that were requested and not yet closed.
     conns: BTreeSet<ConnId>,
 }
 
-/// Whose a command is.
+/// The issuer of a command.
 #[derive(Clone, Debug)]
 enum Owner {
     Scan,
     Disk { disk: String, token: u64 },
 }
 
-/// Somebody wants a connection.
+/// A connection attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// Names it.
+    /// The index of the session, and the connection's ID.
     pub id: (usize, ConnId),
-    /// Where to.
+    /// The destination.
     pub to: SocketAddr,
-    /// When the first answer may come.
+    /// The earliest time at which the attempt may be answered.
     pub due: Mono,
 }
 
@@ -113,7 +114,7 @@ impl Complete for Finished {
     }
 }
 
-/// See the module.
+/// A simulated initiator host with its sessions and disks.
 pub struct Host {
     config: HostConfig,
     now: Mono,
@@ -122,10 +123,10 @@ pub struct Host {
     random: SeededRandom,
     carriers: Vec<Carrier>,
     disks: BTreeMap<String, Disk>,
-    /// By path: its session, its LUN field, its disk.
+    /// The session, LUN field and disk of each path.
     paths: BTreeMap<PathId, (usize, u64, String)>,
     commands: BTreeMap<(usize, u64), Owner>,
-    /// Resets of units.
+    /// The outstanding LUN resets.
     resets: BTreeMap<(usize, u64), Owner>,
     sockets: BTreeMap<LinkId, Socket>,
     links: BTreeMap<(usize, ConnId), LinkId>,
@@ -133,15 +134,15 @@ pub struct Host {
     returning: Vec<Returning>,
     finished: Rc<Finished>,
     next: u64,
-    /// Logging out for good.
+    /// The host is logging out permanently.
     leaving: bool,
-    /// A disk was told that nothing has to wait for a path any more.
+    /// A disk was told that requests need no longer wait for a path.
     lost_paths: bool,
 }
 
 impl Host {
-    /// A host that starts. `seed` gives its chances; its sessions are named after their portals, as those of the host that
-    /// was there before.
+    /// Starts a host whose randomness comes from `seed`. Its sessions are named after their portals, so they match those of the
+    /// previous host.
     pub fn start(now: Mono, config: HostConfig, seed: u64) -> Self {
         let carriers = config.portals.iter().map(|_| Carrier {
             session: None,
@@ -175,22 +176,22 @@ impl Host {
         }
     }
 
-    /// The thread's buffers.
+    /// Returns the thread's buffer pool.
     pub fn pool(&self) -> &Pool {
         &self.pool
     }
 
-    /// Requests that are over.
+    /// Takes the completed requests.
     pub fn finished(&mut self) -> Vec<(u64, Request)> {
         std::mem::take(&mut *self.finished.0.borrow_mut())
     }
 
-    /// Whether, since the last time, a disk was told that nothing has to wait for one of its paths any more.
+    /// Whether, since the previous call, a disk was told that requests need no longer wait for one of its paths.
     pub fn has_lost_paths(&mut self) -> bool {
         std::mem::take(&mut self.lost_paths)
     }
 
-    /// When something is due without input.
+    /// Returns when the next timer expires.
     pub fn next_due(&self) -> Mono {
         let sessions = self.carriers.iter().map(|c| match &c.session {
             Some(s) if !c.up => s.next_deadline(),
@@ -204,19 +205,19 @@ impl Host {
         sessions.chain(disks).chain(returning).chain(calls).min().unwrap_or(Mono::NEVER)
     }
 
-    /// Calls whose answer may come now. Each is answered by [`Host::answered`], or put off by [`Host::put_off`].
+    /// Takes the connection attempts that are due. Answer each with [`Host::answered`], or postpone it with [`Host::put_off`].
     pub fn due_calls(&mut self, now: Mono) -> Vec<Call> {
         let (due, rest) = self.calls.iter().copied().partition(|c| c.due <= now);
         self.calls = rest;
         due
     }
 
-    /// Nobody answered a call yet.
+    /// Postpones a connection attempt that has had no answer yet.
     pub fn put_off(&mut self, call: Call, until: Mono) {
         self.calls.push(Call { due: until, ..call });
     }
 
-    /// A call was answered: with a link, or refused.
+    /// Completes a connection attempt with a link, or as refused.
     pub fn answered(&mut self, now: Mono, call: Call, link: Option<LinkId>) {
         self.now = now;
         let (at, conn) = call.id;
@@ -232,7 +233,7 @@ impl Host {
         }
     }
 
-    /// Does everything that can be done now.
+    /// Runs until no more progress is possible at this time.
     pub fn pump(&mut self, now: Mono, net: &mut Streams, trace: &mut Trace) -> Result<(), Failure> {
         self.now = now;
         for turn in 0.. {
@@ -250,7 +251,7 @@ impl Host {
         Ok(())
     }
 
-    /// Runs the actions of all machines, until none has any.
+    /// Executes the actions of all state machines until none are left.
     fn machines(&mut self, net: &mut Streams, trace: &mut Trace) -> Result<bool, Failure> {
         let mut any = false;
         for at in 0..self.carriers.len() {
@@ -258,7 +259,7 @@ impl Host {
             while let Some(action) = self.carriers[at].session.as_mut().and_then(Session::poll_action) {
                 any = true;
                 match action {
-                    // Behind it may be the ends of commands that were given to the session when it was over already.
+                    // Defer this action, because completions of commands submitted after the session ended may follow it.
                     Action::Ended(_) if over.is_some() => fail!("session {at} ended twice"),
                     Action::Ended(end) => over = Some(end),
                     action => self.action(at, action, net, trace)?,
@@ -409,7 +410,7 @@ impl Host {
         }
         self.carriers[at].scan = None;
         self.carriers[at].scanning = false;
-        // What the disks still want on these paths comes back as not sent; then the paths can go.
+        // Let the disks' pending commands on these paths return as not sent, and then remove the paths.
         self.tell_paths(at, Disk::path_down);
         self.run_disks(trace)?;
         self.lost_paths = true;
@@ -420,7 +421,7 @@ impl Host {
         Ok(())
     }
 
-    /// A command of a disk or a scan goes to its session.
+    /// Passes a command from a disk or a scan to its session.
     fn send(
         &mut self,
         at: usize,
@@ -470,8 +471,8 @@ impl Host {
         self.leaving && self.carriers.iter().all(|c| c.session.is_none()) && self.returning.is_empty()
     }
 
-    /// The host's process dies here and now. Its machines are led through it, unheard by anybody, so that they give back
-    /// what they hold; requests that they do not give back are a failure.
+    /// Kills the host's process. Its state machines are shut down without any network traffic so that they return what they hold.
+    /// A request that they do not return is a failure.
     pub fn die(mut self, now: Mono, open: usize) -> Result<(), Failure> {
         self.now = now;
         self.leaving = true;
@@ -497,7 +498,8 @@ impl Host {
         self.check_over(open)
     }
 
-    /// After the last session ended: nothing is held any more. `open` is how many requests were not answered before.
+    /// Checks that nothing is held after the last session has ended. `open` is the number of requests that were still
+    /// outstanding.
     pub fn check_over(&mut self, open: usize) -> Result<(), Failure> {
         let finished = self.finished();
         if finished.len() != open {

@@ -1,30 +1,30 @@
-//! What the host's glue may be made to do wrong: how the simulator is tested.
+//! Deliberate bugs in the host's glue code, which test whether the simulator detects them.
 
-/// One thing that the glue does wrong.
+/// One deliberate bug in the glue code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mutation {
-    /// FUA is forgotten between a disk and its session.
+    /// The FUA bit is dropped between a disk and its session.
     DropFua,
     /// SYNCHRONIZE CACHE is answered without being sent.
     SkipFlush,
-    /// The disks of all units are taken for one.
+    /// All LUNs are merged into one disk.
     JoinAll,
     /// A path that comes back is not always reported to its disk.
     ForgetPathUp,
-    /// Nobody tells a disk that the replacement time of a path is over.
+    /// A disk is not told that a path's replacement timeout has expired.
     ForgetPathFailed,
-    /// Disks hear neither of lost sessions nor of unit attentions, which are told as BUSY.
+    /// Disks are not told about lost sessions, and unit attentions are reported as BUSY.
     HideLoss,
-    /// The end of a command is forgotten now and then.
+    /// A command's completion is occasionally dropped.
     LoseCompletion,
-    /// Buffers that the kernel had when a connection closed are not always given back.
+    /// Buffers that the kernel held when a connection closed are not always returned.
     KeepBatches,
-    /// A failed command is told as done.
+    /// A failed command is reported as successful.
     HideErrors,
 }
 
 impl Mutation {
-    /// All of them.
+    /// All mutations.
     pub const ALL: [Mutation; 9] = [
         Mutation::DropFua,
         Mutation::SkipFlush,

@@ -1,4 +1,4 @@
-//! The host's ends of the links: bytes in and out, in pieces, and buffers that the kernel gives back late.
+//! The host's sockets, which send and receive in random pieces and model the kernel returning buffers late.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,10 +17,10 @@ pub(super) struct Socket {
     inbox: VecDeque<u8>,
     pub ended: bool,
     pub failed: bool,
-    /// Told to the session.
+    /// The failure has been reported to the session.
     reported: bool,
     armed: Option<RxBatch>,
-    /// Ask for room at the next turn.
+    /// Request receive buffers in the next iteration.
     pub rearm: bool,
     sending: Option<TxBatch>,
     pub transmit: bool,
@@ -41,7 +41,7 @@ impl Socket {
         }
     }
 
-    /// Nothing comes and nothing goes any more.
+    /// Fails the socket in both directions.
     pub(super) fn fail(&mut self) {
         self.inbox.clear();
         self.ended = true;
@@ -49,7 +49,7 @@ impl Socket {
     }
 }
 
-/// Buffers of a closed connection that the kernel still has.
+/// Buffers of a closed connection that the kernel still holds.
 pub(super) struct Returning {
     pub at: Mono,
     id: (usize, ConnId),
@@ -58,14 +58,14 @@ pub(super) struct Returning {
 }
 
 impl Host {
-    /// Bytes came.
+    /// Queues received bytes.
     pub fn receive(&mut self, link: LinkId, bytes: &[u8]) {
         if let Some(s) = self.sockets.get_mut(&link) {
             s.inbox.extend(bytes);
         }
     }
 
-    /// The link is over, in an orderly way or not.
+    /// Marks the link as closed, either gracefully or by a failure.
     pub fn ended(&mut self, link: LinkId, failed: bool) {
         if let Some(s) = self.sockets.get_mut(&link) {
             s.ended = true;
@@ -77,7 +77,7 @@ impl Host {
         self.sockets.get_mut(self.links.get(&(at, conn))?)
     }
 
-    /// Shuts a socket. What the kernel has of its session comes back a little later.
+    /// Closes a socket. The session's buffers that the kernel holds are returned slightly later.
     pub(super) fn hang_up(&mut self, at: usize, conn: ConnId, net: &mut Streams) {
         let Some(link) = self.links.remove(&(at, conn)) else { return };
         net.close(self.now, link, Side::Caller);
@@ -89,7 +89,7 @@ impl Host {
         }
     }
 
-    /// Gives back what the kernel has done with.
+    /// Returns the buffers that the kernel has released.
     pub(super) fn give_back(&mut self) -> bool {
         let now = self.now;
         let (due, rest): (Vec<_>, Vec<_>) = self.returning.drain(..).partition(|r| r.at <= now);
@@ -108,7 +108,7 @@ impl Host {
         any
     }
 
-    /// Receives and sends what can be; in pieces.
+    /// Receives and sends one piece on each socket, if possible.
     pub(super) fn sockets(&mut self, net: &mut Streams, trace: &mut Trace) -> bool {
         let mut any = false;
         let links: Vec<LinkId> = self.sockets.keys().copied().collect();

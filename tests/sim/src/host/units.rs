@@ -1,4 +1,4 @@
-//! Units and disks: what a session's scan finds is joined by designator, and commands go between disks and sessions.
+//! Merges the LUNs that scans find into disks by designator, and passes commands between disks and sessions.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::{Failure, fail};
 use world::Trace;
 
 impl Host {
-    /// The designators of the disks that there are.
+    /// Returns the designators of all disks.
     pub fn disks(&self) -> impl Iterator<Item = &str> {
         self.disks.keys().map(String::as_str)
     }
@@ -25,7 +25,7 @@ impl Host {
         self.disks.get(disk).map_or_else(Vec::new, Disk::paths)
     }
 
-    /// Gives a request to a disk. It comes back by [`Host::finished`], with `token`.
+    /// Submits a request to a disk. [`Host::finished`] returns it with `token`.
     pub fn submit(&mut self, now: Mono, disk: &str, token: u64, mut request: Request) {
         self.now = now;
         let finished = std::rc::Rc::clone(&self.finished);
@@ -43,7 +43,7 @@ impl Host {
         Some((self.disks.get_mut(disk)?, Cx { now: self.now, pool: &self.pool }))
     }
 
-    /// Tells the disks of all paths of a session.
+    /// Notifies the disks of all of a session's paths.
     pub(super) fn tell_paths(&mut self, at: usize, what: fn(&mut Disk, &mut Cx<'_>, PathId)) {
         let mut cx = Cx { now: self.now, pool: &self.pool };
         for path in self.carriers[at].paths.values() {
@@ -54,7 +54,7 @@ impl Host {
         }
     }
 
-    /// One step of a session's scan, where one is wanted.
+    /// Runs one step of a session's scan, if a scan is due or in progress.
     pub(super) fn scan(&mut self, at: usize, trace: &mut Trace) -> Result<bool, Failure> {
         let now = self.now;
         let c = &mut self.carriers[at];
@@ -171,7 +171,7 @@ impl Host {
                             fail!("disk {name} wants an abort on a path that it has not");
                         };
                         self.next += 1;
-                        // Nobody waits for the answer.
+                        // No disk waits for the response.
                         self.resets.insert((at, self.next), Owner::Scan);
                         let number = self.next;
                         if session!(self, at, manage, number, TmfFunction::AbortTaskSet, lun).is_none() {
@@ -190,7 +190,7 @@ impl Host {
         Ok(any)
     }
 
-    /// The answer to a reset goes to the disk that asked for it.
+    /// Passes the response to a reset to the disk that requested it.
     pub(super) fn managed(
         &mut self,
         at: usize,
@@ -215,7 +215,7 @@ impl Host {
         Ok(())
     }
 
-    /// The end of a command goes to whoever sent it.
+    /// Passes a command's completion to its issuer.
     pub(super) fn completed(
         &mut self,
         at: usize,
@@ -256,7 +256,7 @@ impl Host {
     }
 }
 
-/// What a CDB asks, for the trace: LBA and blocks of reads and writes of 10 and 16 bytes.
+/// Returns the LBA and block count of a 10- or 16-byte read or write CDB, for the trace.
 pub(super) fn extent(cdb: &[u8; 16]) -> (u64, u64) {
     let number = |at: std::ops::Range<usize>| cdb[at].iter().fold(0, |n, &b| n << 8 | u64::from(b));
     match cdb[0] {
@@ -266,7 +266,7 @@ pub(super) fn extent(cdb: &[u8; 16]) -> (u64, u64) {
     }
 }
 
-/// For the trace.
+/// Encodes an outcome as a number for the trace.
 fn outcome_number(outcome: &Outcome) -> u64 {
     match outcome {
         Outcome::Answered { status: Status::Good, .. } => 0,

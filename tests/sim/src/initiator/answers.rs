@@ -1,4 +1,4 @@
-//! What comes from the target, checked.
+//! Processes and checks the target's responses.
 
 use base::{LIFE_FENCED, LIFE_KEY, Mono};
 use iscsi::digest;
@@ -13,7 +13,7 @@ use crate::{Failure, fail};
 use world::streams::Streams;
 
 impl Initiator {
-    /// Takes bytes from the link.
+    /// Processes bytes received from the link.
     pub fn receive(&mut self, now: Mono, net: &mut Streams, bytes: &[u8]) -> Result<(), Failure> {
         self.rx.extend_from_slice(bytes);
         while let Some(bhs) = self.rx.first_chunk::<BHS_LEN>().copied() {
@@ -128,7 +128,7 @@ impl Initiator {
             let number =
                 || value.parse::<u32>().map_err(|_| Failure(format!("{pair:?} in a login response")));
             match key {
-                // RFC 7143 6.2: the key does not matter for what was agreed on before (13.14: no unsolicited data).
+                // RFC 7143 6.2: earlier results make the key irrelevant (13.14: no unsolicited data).
                 _ if value == "Irrelevant" => {}
                 "HeaderDigest" => agreed.header_digest = value == "CRC32C",
                 "DataDigest" => agreed.data_digest = value == "CRC32C",
@@ -169,7 +169,7 @@ impl Initiator {
         Ok(())
     }
 
-    /// Takes the numbers of a PDU without status.
+    /// Processes the sequence numbers of a PDU without status.
     fn numbers(&mut self, sn: &TargetNumbers) -> Result<(), Failure> {
         if self.cmd_sn.precedes(sn.exp_cmd_sn) {
             fail!("ExpCmdSN {} where {} is the next to be sent", sn.exp_cmd_sn, self.cmd_sn);
@@ -183,7 +183,7 @@ impl Initiator {
         Ok(())
     }
 
-    /// Takes the numbers of a PDU with status: StatSN is the next (RFC 7143 4.2.2.2).
+    /// Processes the sequence numbers of a PDU with status, whose StatSN must be the next one (RFC 7143 4.2.2.2).
     fn status(&mut self, sn: &TargetNumbers) -> Result<(), Failure> {
         if sn.stat_sn != self.exp_stat_sn {
             fail!("StatSN {} where {} is next", sn.stat_sn, self.exp_stat_sn);
@@ -289,7 +289,7 @@ impl Initiator {
             fail!("a task management response for tag {:#x}, which has no request", itt.0);
         };
         let over: Vec<u32> = match (m.function, response) {
-            // Function Complete and Task Does Not Exist: no response will come any more (RFC 7143 11.6.1).
+            // After Function Complete or Task Does Not Exist, the task gets no response (RFC 7143 11.6.1).
             (TmfFunction::AbortTask, TmfResponse::Complete | TmfResponse::NoTask) => {
                 m.reference.into_iter().filter(|r| self.tasks.contains_key(r)).collect()
             }
@@ -308,13 +308,12 @@ impl Initiator {
         Ok(())
     }
 
-    /// The commands that were sent before `sn` and for which `which` holds.
+    /// Returns the commands that were sent before `sn` and satisfy `which`.
     fn before(&self, sn: Serial, which: impl Fn(&Pending) -> bool) -> Vec<u32> {
         self.tasks.iter().filter(|(_, t)| t.cmd_sn.precedes(sn) && which(t)).map(|(&itt, _)| itt).collect()
     }
 
-    /// Whether a task management function waits that concerns more than one task: commands sent now might or might not be
-    /// among them.
+    /// Whether a task management function that affects several tasks is outstanding. It may or may not affect commands sent now.
     pub fn is_managing(&self) -> bool {
         self.managing.values().any(|m| m.0.function != TmfFunction::AbortTask)
     }

@@ -1,4 +1,4 @@
-//! Volumes that are exclusively active, as `lvchange -aey` has them, and their users.
+//! Simulates exclusive activations of volumes, as by `lvchange -aey`, and the volumes' users.
 
 use base::{Entropy, NodeId};
 use clvm_metadata::Uuid;
@@ -11,7 +11,7 @@ use super::locks::Told;
 use super::{Cluster, Event, Mutation, Volumes, Who, us};
 use crate::{Failure, fail};
 
-/// Of each node, at a time.
+/// The number of concurrent activations per node.
 pub(super) const ACTIVATIONS: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,14 +19,14 @@ enum Step {
     Locks,
     Reads,
     LocksVolume,
-    /// It is active, and may be used so many times more.
+    /// The volume is active, and will be written this many more times.
     Uses(u64),
-    /// What is on its way has to end.
+    /// Waiting for the writes in flight to finish.
     Ends,
     Unlocks,
 }
 
-/// A volume that is to be active, or is.
+/// A volume that is active or being activated.
 pub(super) struct Activation {
     step: Step,
     group: Option<u64>,
@@ -78,7 +78,7 @@ impl Volumes {
                     self.end_activation(cluster, node, &mut activation);
                 }
             }
-            // As the engine does: it looks again once it has the lock.
+            // Recheck the state after acquiring the lock, as the engine does.
             (Step::LocksVolume, Told::Granted(..)) if self.nodes.get(&node)?.has_ended() => {
                 self.end_activation(cluster, node, &mut activation);
             }
@@ -126,7 +126,7 @@ impl Volumes {
         Some(activation)
     }
 
-    /// The volume becomes a device of the node, made of what the disks say: nobody changes them under the group's lock.
+    /// Builds the node's table for the volume from the on-disk metadata, which cannot change while the group's lock is held.
     fn activate(&mut self, cluster: &mut Cluster, (node, who): (NodeId, Who), activation: &mut Activation) {
         let Some((volume, _)) = activation.volume else { return };
         let legal = self.is_active_elsewhere(cluster, node, volume);
@@ -147,7 +147,7 @@ impl Volumes {
     fn is_active_elsewhere(&self, cluster: &Cluster, node: NodeId, volume: Uuid) -> Result<(), Failure> {
         let is_fenced = |life: &base::Life| cluster.devices.refuses(life);
         if self.nodes.get(&node).and_then(|live| live.life.as_ref()).is_some_and(is_fenced) {
-            // It stood still, and does not know yet that others have its locks: nothing that it writes arrives.
+            // The node was paused and does not yet know that others hold its locks. None of its writes reach the storage.
             return Ok(());
         }
         for (other, live) in self.nodes.iter().filter(|(_, live)| live.engine.tables.contains_key(&volume)) {

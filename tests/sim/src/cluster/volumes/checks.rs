@@ -1,4 +1,4 @@
-//! What has to hold once the accidents are over.
+//! The checks that run after the faults have ended.
 
 use base::NodeId;
 use ha_dlm::Lockspace;
@@ -7,13 +7,13 @@ use super::{Cluster, LOCKSPACE, Volumes};
 use crate::cluster::{MS, S};
 use crate::{Failure, fail};
 
-/// How long users may need to be served, and to end what they do.
+/// The time allowed for clients to be served, and to finish their work.
 const PATIENCE: u64 = 60 * S;
-/// Changes and activations that show that all goes on.
+/// The number of changes and activations that demonstrates progress.
 const ENOUGH: u32 = 10;
 
 impl Volumes {
-    /// What is not over yet, in words.
+    /// Describes any work that has not finished yet.
     fn rest(&mut self) -> Option<String> {
         if let Some((token, own)) = self.locks.all.first_key_value() {
             return Some(format!("lock {token} is there: {own:?}"));
@@ -39,7 +39,7 @@ impl Volumes {
         None
     }
 
-    /// Why a lock is not to be had, as each node has it.
+    /// Collects each node's explanation of why a lock is not granted.
     fn explain(&mut self, cluster: &Cluster) -> String {
         let Some(name) = self.locks.all.first_key_value().map(|(_, own)| own.name.clone()) else {
             return String::new();
@@ -51,7 +51,7 @@ impl Volumes {
 }
 
 impl Cluster {
-    /// All users are served again, end what they do, and nothing of it is left.
+    /// Checks that all clients are served again, finish their work and leave nothing behind.
     pub(in crate::cluster) fn volumes_come_to_rest(&mut self) -> Result<(), Failure> {
         let Some(volumes) = &mut self.volumes else { return Ok(()) };
         (volumes.changes, volumes.activations) = (0, 0);

@@ -1,4 +1,4 @@
-//! Commands that change the group, as lvcreate, lvextend, lvreduce and lvremove do it.
+//! Simulates commands that change the volume group, like lvcreate, lvextend, lvreduce and lvremove.
 //!
 //! ```text
 //!   lock ─▶ read ─▶ plan ─▶ ask(Suspend) ─▶ texts, headers, headers ─▶ ask(Reload) ─▶ unlock
@@ -26,16 +26,16 @@ use super::storage::Bytes;
 use super::{Cluster, Event, Mutation, Volumes, Who, us};
 use crate::{Failure, fail};
 
-/// The group's lock, as clvmd names it.
+/// The name that clvmd uses for the volume group's lock.
 pub(super) const LOCK: &str = "V_vg";
-/// More volumes are not made.
+/// The maximum number of volumes.
 const VOLUMES: usize = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Locks,
     Reads,
-    /// The volume that is to go must not be active.
+    /// Locking the volume to be removed, which must not be active.
     LocksVolume,
     Suspends,
     Writes,
@@ -43,20 +43,20 @@ enum Step {
     Unlocks,
 }
 
-/// One that is under way.
+/// A command in progress.
 pub(super) struct Command {
     step: Step,
-    /// The locks that it has, that of the group first.
+    /// The command's locks, starting with the volume group's.
     locks: Vec<u64>,
-    /// What the disks said, and what they are to say.
+    /// The metadata that was read, and the metadata to be written.
     found: Option<Rc<Found>>,
     next: Option<VolumeGroup>,
-    /// What all nodes were asked last.
+    /// The last request that was sent to all nodes.
     question: Option<u64>,
     commit: Option<Commit>,
-    /// Writes that have not ended.
+    /// The writes in flight.
     open: BTreeSet<u64>,
-    /// The disks have the next text.
+    /// The new metadata has been committed.
     is_made: bool,
 }
 
@@ -91,7 +91,7 @@ impl Volumes {
         })
     }
 
-    /// What follows from what a command hears. None: it is over.
+    /// Advances a command on an event. Returns `None` when the command has finished.
     fn step_command(
         &mut self,
         cluster: &mut Cluster,
@@ -162,13 +162,13 @@ impl Volumes {
                     return None;
                 }
             }
-            // Where a node is out, its locks are lost soon, and the command ends with them.
+            // An evicted node soon loses its locks, which ends the command.
             _ => {}
         }
         Some(command)
     }
 
-    /// The group as the disks have it; where something is done wrong, as this node found it first.
+    /// Reads the volume group from the disks. Under the `KeepGroup` mutation, returns the version that this node read first.
     fn read_group(&mut self, cluster: &Cluster, node: NodeId) -> Rc<Found> {
         let found = self.disks.read();
         if cluster.mutation != Some(Mutation::KeepGroup) {
@@ -178,7 +178,8 @@ impl Volumes {
         Rc::new(found.with(known))
     }
 
-    /// The next group, if that is possible, and the lock of the volume that goes.
+    /// Plans a random change. Returns the new volume group if the change is possible, and the lock name of a volume to be
+    /// removed.
     fn plan(&mut self, group: &VolumeGroup) -> (Option<VolumeGroup>, Option<String>) {
         let size = Amount::Extents(1 + self.random.below(4) as u32);
         let names: Vec<&str> = group.lvs.iter().map(|lv| lv.name.as_str()).collect();
@@ -207,7 +208,7 @@ impl Volumes {
         (next.ok(), None)
     }
 
-    /// Has the requests wait of all volumes that change.
+    /// Asks all nodes to suspend I/O to the volumes that change.
     fn suspend(&mut self, cluster: &mut Cluster, node: NodeId, command: &mut Command) {
         command.step = Step::Suspends;
         let (Some(found), Some(next)) = (&command.found, &command.next) else { return };
@@ -217,7 +218,7 @@ impl Volumes {
         command.question = self.ask(cluster, node, &Task::Suspend { group: next.uuid.to_string(), volumes });
     }
 
-    /// Asks all nodes. None: it is tried again soon.
+    /// Sends a request to all nodes. Returns `None` if it must be retried shortly.
     fn ask(&mut self, cluster: &mut Cluster, node: NodeId, task: &Task) -> Option<u64> {
         let asked = self.nodes.get_mut(&node)?.everywhere.ask(task);
         match asked {
@@ -248,7 +249,7 @@ impl Volumes {
         }
     }
 
-    /// The next step of the commit, all writes of which are on their way at a time.
+    /// Issues all writes of the commit's next step concurrently.
     fn write_more(&mut self, cluster: &mut Cluster, node: NodeId, command: &mut Command) {
         let Some(commit) = &mut command.commit else { return };
         let mut writes = commit.next_step();
@@ -261,7 +262,7 @@ impl Volumes {
             return self.ask_to_reload(cluster, node, command);
         }
         for write in writes {
-            // Large ones go in pieces.
+            // Split large writes in two.
             let sectors = write.bytes.len() / 512;
             let first = self.random.below(sectors as u64) as usize * 512;
             let (one, other) = write.bytes.split_at(first);
@@ -288,11 +289,12 @@ impl Volumes {
         }
     }
 
-    /// Whoever may write has the tables that the disks say.
+    /// Checks that every node that can still write has tables that match the on-disk metadata.
     fn all_have(&self, cluster: &Cluster, command: &Command) -> Result<(), Failure> {
         let group = &self.disks.read().group;
         if command.next.as_ref().is_some_and(|next| next.seqno < group.seqno) {
-            // Its node stood still before it read the answers, and was fenced: the disks say what a later change is about to tell.
+            // The command's node was paused before reading the replies, and was fenced. The disks hold a later change that is yet
+            // to be announced.
             return Ok(());
         }
         for (node, live) in &self.nodes {

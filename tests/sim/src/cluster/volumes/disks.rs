@@ -1,4 +1,4 @@
-//! The disks that all nodes share: their metadata areas sector by sector, and what they say.
+//! The disks that all nodes share: their metadata areas sector by sector, and the parsed metadata.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -17,37 +17,37 @@ use clvm_volume::group::{CreateGroup, NewPv, create_group};
 
 use crate::{Failure, fail};
 
-/// PVs of the group.
+/// The number of PVs in the volume group.
 const PVS: usize = 2;
-/// Bytes of each: a dozen extents, so that they are used again soon.
+/// The size of each PV. It has only a dozen extents, so that extents are reused quickly.
 const DISK_BYTES: u64 = 13 << 20;
-/// Sectors of an extent.
+/// The extent size in sectors.
 const EXTENT_SIZE: u32 = 2048;
-/// So small that texts soon begin at its start again.
+/// The metadata area is small, so that it wraps around quickly.
 const AREA_BYTES: u64 = 32 << 10;
 
-/// An extent: of which PV, and which one there.
+/// A physical extent: the index of the PV, and the extent number on it.
 pub(super) type Extent = (usize, u32);
 
-/// What the disks say.
+/// The parsed on-disk metadata.
 pub(super) struct Found {
     pub group: VolumeGroup,
     text: Arc<str>,
-    /// Where the next text goes.
+    /// The metadata areas to which the next text is written.
     pub targets: Vec<Target>,
-    /// Whose each extent is.
+    /// The volume that owns each extent.
     owners: BTreeMap<Extent, Uuid>,
 }
 
-/// See the module.
+/// The shared disks, which check their metadata after every write.
 pub(super) struct Disks {
     sectors: Vec<BTreeMap<u64, Sector>>,
     found: Rc<Found>,
-    /// Texts that somebody has begun to write.
+    /// The metadata texts that nodes have started to write.
     begun: Vec<Arc<str>>,
 }
 
-/// Where a volume lies, in order.
+/// Returns a volume's physical extents in order.
 pub(super) fn extents(volume: &LogicalVolume) -> Vec<Extent> {
     let mut all = Vec::new();
     for segment in &volume.segments {
@@ -61,19 +61,19 @@ pub(super) fn extents(volume: &LogicalVolume) -> Vec<Extent> {
 }
 
 impl Found {
-    /// The same with another group.
+    /// Returns a copy with a different volume group.
     pub fn with(&self, group: VolumeGroup) -> Found {
         Found { group, text: self.text.clone(), targets: self.targets.clone(), owners: self.owners.clone() }
     }
 
-    /// Whose an extent is.
+    /// Returns the volume that owns an extent.
     pub fn owner(&self, extent: Extent) -> Option<Uuid> {
         self.owners.get(&extent).copied()
     }
 }
 
 impl Disks {
-    /// With a new group.
+    /// Creates the disks with a new volume group.
     pub fn new(random: &mut SeededRandom) -> Disks {
         let (mut sectors, mut pvs, mut targets) = (Vec::new(), Vec::new(), Vec::new());
         for device in 0..PVS {
@@ -102,17 +102,17 @@ impl Disks {
         Disks { sectors, found, begun: Vec::new() }
     }
 
-    /// What somebody finds who reads them now.
+    /// Returns the metadata that a reader would find now.
     pub fn read(&self) -> Rc<Found> {
         Rc::clone(&self.found)
     }
 
-    /// Somebody is about to write that text.
+    /// Records that a node is about to write `text`.
     pub fn begins(&mut self, text: &str) {
         self.begun.push(text.into());
     }
 
-    /// A part of a text, or a header, is on the medium. Whoever reads now finds the old group or a new one.
+    /// Persists a header or part of a text, and checks that a reader now finds either the old volume group or a new one.
     pub fn write(&mut self, device: usize, offset: u64, bytes: &[u8]) -> Result<(), Failure> {
         put(&mut self.sectors[device], offset, bytes);
         let found = find(&self.sectors)?;
@@ -152,7 +152,7 @@ fn scan(disk: &BTreeMap<u64, Sector>) -> Option<FoundPv> {
     scan.finish().ok()
 }
 
-/// A reader finds one group, and nothing that could be another one.
+/// Parses the disks, and checks that a reader finds exactly one unambiguous volume group.
 fn find(sectors: &[BTreeMap<u64, Sector>]) -> Result<Found, Failure> {
     let devices: Vec<Option<FoundPv>> = sectors.iter().map(scan).collect();
     let survey = Survey::of(&devices);

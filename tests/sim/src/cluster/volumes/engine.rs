@@ -1,4 +1,4 @@
-//! The volumes that a node has active: their tables, requests that wait, and the tasks that change both, one after the other.
+//! A node's active volumes: their tables, their suspension state, and the tasks that change both, one at a time.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,16 +11,16 @@ use super::disks::{Extent, extents};
 use super::storage::Bytes;
 use super::{Cluster, Event, Mutation, Volumes, us};
 
-/// See the module.
+/// One node's volume tables and task queue.
 #[derive(Default)]
 pub(super) struct Engine {
     pub tasks: VecDeque<(Option<Asker>, Task)>,
-    /// The number of the first one, where it has begun.
+    /// The number of the first task, if it has started.
     begun: Option<u64>,
-    /// Volumes whose requests wait; or all do.
+    /// The suspended volumes, and whether all volumes are suspended.
     suspended: Vec<String>,
     all_wait: bool,
-    /// By volume.
+    /// The table of each active volume.
     pub tables: BTreeMap<Uuid, Vec<Extent>>,
 }
 
@@ -29,14 +29,14 @@ impl Engine {
         self.all_wait || self.suspended.contains(&volume.to_string())
     }
 
-    /// It does nothing, and nobody waits.
+    /// Whether no task is queued and no volume is suspended.
     pub fn rests(&self) -> bool {
         self.tasks.is_empty() && !self.all_wait && self.suspended.is_empty()
     }
 }
 
 impl Volumes {
-    /// A node goes on with its first task.
+    /// Advances a node's first task.
     pub fn work(&mut self, cluster: &mut Cluster, node: NodeId) {
         let task = self.number();
         let Some(live) = self.nodes.get_mut(&node) else { return };
@@ -60,7 +60,7 @@ impl Volumes {
         }
     }
 
-    /// The tables are those of the disks.
+    /// Reloads a node's tables from the disks.
     pub fn reload(&mut self, cluster: &mut Cluster, node: NodeId, task: u64) {
         let found = self.disks.read();
         let Some(live) = self.nodes.get_mut(&node).filter(|live| live.engine.begun == Some(task)) else {
@@ -94,7 +94,7 @@ impl Volumes {
         self.work(cluster, node);
     }
 
-    /// A user of a volume writes somewhere, unless its requests wait.
+    /// Writes to a random extent of a volume, unless the volume is suspended.
     pub fn write_data(&mut self, cluster: &mut Cluster, node: NodeId, volume: Uuid) {
         let Some(engine) = self.nodes.get(&node).map(|live| &live.engine) else { return };
         let Some(table) = engine.tables.get(&volume).filter(|_| !engine.waits(volume)) else { return };

@@ -1,5 +1,5 @@
-//! Connections between lock managers: what is sent arrives once, in order and late, or the connection ends, and each end hears of that by
-//! itself.
+//! Simulated connections between lock managers. Frames arrive once, in order and with a delay, or the connection breaks and each
+//! end notices independently.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -12,19 +12,19 @@ use world::Dice;
 use super::{Cluster, Event, LOCKSPACE, Mutation, Volumes, us};
 use crate::Failure;
 
-/// Before a node that could not be reached is called again.
+/// The delay before reconnecting to an unreachable node.
 const AGAIN: Duration = Duration::from_millis(500);
-/// Until a network is asked once more to carry something, and for how long at most.
+/// The retransmission interval, and the time after which the connection breaks.
 const ONCE_MORE: Duration = Duration::from_millis(40);
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// One connection.
 struct Line {
     ends: [NodeId; 2],
-    /// What is on its way to each end, and when the last of it arrives.
+    /// The frames in flight to each end, and the arrival time of the last of them.
     flight: [VecDeque<Vec<u8>>; 2],
     last: [Mono; 2],
-    /// Since when the network does not carry what is sent.
+    /// Since when the network has failed to deliver.
     stuck: Option<Mono>,
 }
 
@@ -34,18 +34,18 @@ impl Line {
     }
 }
 
-/// See the module.
+/// All connections between lock managers.
 #[derive(Default)]
 pub(super) struct Lines {
     all: BTreeMap<u64, Line>,
-    /// Nobody connects until then.
+    /// No connection can be made before this time.
     cut_until: Mono,
-    /// A connection ends where the other node is ahead, in place of being read later.
+    /// If the sender is ahead of the receiver, close the connection instead of reading the frame later.
     is_impatient: bool,
 }
 
 impl Lines {
-    /// None yet.
+    /// Creates an empty set of connections.
     pub fn new(is_impatient: bool) -> Lines {
         Lines { is_impatient, ..Lines::default() }
     }
@@ -57,7 +57,7 @@ impl Volumes {
         now >= self.lines.cut_until && !cluster.net.carry(now, from, to, 0, &mut self.random).is_empty()
     }
 
-    /// The one with the lower number makes the connection.
+    /// Connects to the other members. The node with the lower ID initiates each connection.
     pub fn call_members(&mut self, cluster: &mut Cluster, node: NodeId) {
         let Some(live) = self.nodes.get_mut(&node) else { return };
         let members: Vec<NodeId> =
@@ -93,7 +93,7 @@ impl Volumes {
         self.meet(cluster, node, peer, line);
     }
 
-    /// The one that was called has the connection, too.
+    /// The called node accepts the connection.
     pub fn accept(&mut self, cluster: &mut Cluster, node: NodeId, peer: NodeId, line: u64) {
         if self.lines.all.contains_key(&line) {
             self.meet(cluster, node, peer, line);
@@ -119,7 +119,7 @@ impl Volumes {
             return;
         };
         let frame = self.distort(cluster.mutation, frame);
-        // It may go into a connection that is over.
+        // The connection may already have broken.
         let Some(line) = self.lines.all.get_mut(&number) else { return };
         let usual = self.random.time(us(30), us(600));
         let after = if self.random.one_in(50) { usual * 40 } else { usual };
@@ -138,7 +138,7 @@ impl Volumes {
         }
         let reads = link == Some(number) && (self.lines.is_impatient || live.dlm.takes_frames(from));
         if !reads {
-            // It has not taken the connection yet, or has to hear first what the sender had heard.
+            // The receiver has not accepted the connection yet, or must first receive the events that the sender has seen.
             return cluster.soon(us(1000), Event::Arrive { to, from, line: number });
         }
         let (now, carries) = (cluster.time.now(), self.carries(cluster, from, to));
@@ -162,7 +162,7 @@ impl Volumes {
         }
     }
 
-    /// What is on its way is lost, and each end hears of it later.
+    /// Breaks a connection. Frames in flight are lost, and each end notices later.
     fn break_line(&mut self, cluster: &mut Cluster, number: u64) {
         let Some(line) = self.lines.all.remove(&number) else { return };
         for (node, peer) in [(line.ends[0], line.ends[1]), (line.ends[1], line.ends[0])] {
@@ -172,7 +172,7 @@ impl Volumes {
         }
     }
 
-    /// A node is off.
+    /// Breaks all connections of a node.
     pub fn leave_lines(&mut self, cluster: &mut Cluster, node: NodeId) {
         let its = self.lines.all.iter().filter(|(_, line)| line.ends.contains(&node));
         let its: Vec<u64> = its.map(|(number, _)| *number).collect();
@@ -197,7 +197,7 @@ impl Volumes {
         self.call_locks(cluster, node, |dlm, now| dlm.handle_end(now, peer));
     }
 
-    /// What becomes of a frame where something is done wrong.
+    /// Corrupts a frame if a mutation calls for it.
     fn distort(&mut self, mutation: Option<Mutation>, frame: Vec<u8>) -> Vec<u8> {
         let Some(wrong) = mutation else { return frame };
         if !matches!(wrong, Mutation::HideLock | Mutation::LoseValue | Mutation::LoseUnlock) {
@@ -219,7 +219,7 @@ impl Volumes {
 }
 
 impl Cluster {
-    /// The connections of a node's lock manager break, and nobody can connect for that time.
+    /// Breaks the connections of a node's lock manager, and blocks all new connections for `time`.
     pub(in crate::cluster) fn cut_lock_lines(&mut self, node: NodeId, time: Duration) {
         self.clustered(|volumes, cluster| {
             volumes.lines.cut_until = cluster.time.now() + time;

@@ -1,4 +1,4 @@
-//! What all users of locks know together, which is more than any node does: whether a grant may be, and what a value block has to say.
+//! A global model of all lock clients, which knows more than any node. It checks each grant and the contents of each value block.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,25 +11,25 @@ use super::super::devices::QUIET;
 use super::{Cluster, Mutation, Volumes, Who};
 use crate::{Failure, fail};
 
-/// For how long a resource is kept that nobody has a lock of, about.
+/// Roughly how long a resource without locks is retained.
 const FORGOTTEN: Duration = Duration::from_secs(9);
 
-/// What a user hears.
+/// An event delivered to a client.
 #[derive(Clone, Debug)]
 pub(in crate::cluster) enum Told {
-    /// It is its turn.
+    /// The client's timer has expired.
     Turn,
-    /// It has read the disks.
+    /// The client has read the disks.
     Read,
-    /// It has the lock that it asked for last, and what the value block says.
+    /// The last requested lock was granted, with the contents of its value block.
     Granted(Option<u64>),
-    /// It does not get it.
+    /// The lock was refused.
     Refused,
-    /// It has given it up.
+    /// The lock was released.
     Unlocked(u64),
-    /// All nodes answered that question, and whether all did what was asked.
+    /// All nodes have replied to this request. The flag says whether all succeeded.
     Answered(u64, bool),
-    /// A write has ended, and whether it is on the medium.
+    /// A write has completed. The flag says whether it was persisted.
     Written(u64, bool),
 }
 
@@ -39,13 +39,13 @@ enum State {
         is_patient: bool,
     },
     Held,
-    /// Its user does nothing with it any more.
+    /// The client has stopped using the lock and requested its release.
     GivenUp,
-    /// Its node lost it, and has not ended yet what used it.
+    /// The node has lost the lock, but has not yet stopped the work that relied on it.
     Lost,
 }
 
-/// A lock as its user knows it.
+/// A lock as its client sees it.
 #[derive(Clone, Debug)]
 pub(super) struct Own {
     pub node: NodeId,
@@ -58,38 +58,38 @@ pub(super) struct Own {
     state: State,
 }
 
-/// A life of a node, and the start that it belongs to.
+/// A node, its boot number, and the incarnation as which it writes.
 type Writer = (NodeId, u64, Life);
 
-/// What was written into a value block.
+/// The history of a value block.
 #[derive(Debug, Default)]
 struct Values {
-    /// In order; those that are not known to be there have who wrote them.
+    /// The written values in order. Values that are not yet confirmed carry their writer.
     all: Vec<(u64, Option<Writer>)>,
-    /// When somebody got or gave up a lock last.
+    /// When a lock was last granted or released.
     used: Mono,
-    /// So many may have been forgotten, since nobody had one for long.
+    /// The number of values that may have been forgotten, because the resource was unused for a long time.
     forgotten: usize,
-    /// The last lock that was granted with a mode that relies on the value, and what its holder left after it was fenced.
+    /// The last lock granted in a mode that relies on the value, and the value that its holder wrote after it was fenced.
     granted: u64,
     late: Option<u64>,
 }
 
-/// See the module.
+/// The model of all locks and value blocks.
 #[derive(Debug, Default)]
 pub(super) struct Locks {
-    /// By the token that all is asked with that is about it.
+    /// The locks, by the token used in all their requests.
     pub all: BTreeMap<u64, Own>,
     values: BTreeMap<String, Values>,
 }
 
 impl Locks {
-    /// Those of a node are gone, and what used them has ended.
+    /// Removes a node's locks once the work that relied on them has stopped.
     pub fn forget(&mut self, node: NodeId, only_lost: bool) {
         self.all.retain(|_, own| own.node != node || only_lost && own.state != State::Lost);
     }
 
-    /// Somebody gets or gives up a lock. What nobody had one of for long may have been forgotten.
+    /// Records a grant or release. The value of a resource that was unused for a long time may have been forgotten.
     fn uses(&mut self, now: Mono, name: &str) {
         let values = self.values.entry(name.to_owned()).or_default();
         if now.since(values.used) >= FORGOTTEN {
@@ -98,12 +98,12 @@ impl Locks {
         values.used = now;
     }
 
-    /// Nobody is left who could know anything.
+    /// Marks all values as forgotten, because no node is left that could know them.
     pub fn forget_values(&mut self) {
         self.values.values_mut().for_each(|values| values.forgotten = values.all.len());
     }
 
-    /// A node lost all that it had. What was under way has ended before.
+    /// Marks all of a node's locks as lost. Its pending requests must have completed before.
     pub fn lose(&mut self, node: NodeId) -> Result<(), Failure> {
         for (token, own) in self.all.iter_mut().filter(|(_, own)| own.node == node) {
             if matches!(own.state, State::Asked { .. } | State::GivenUp) {
@@ -132,7 +132,7 @@ impl Who {
 }
 
 impl Volumes {
-    /// A user asks for a lock. None: its node may not ask for any now.
+    /// Requests a lock for a client. Returns `None` if the node cannot request locks now.
     pub fn lock(
         &mut self,
         cluster: &mut Cluster,
@@ -162,14 +162,14 @@ impl Volumes {
         Some(token)
     }
 
-    /// A user gives a lock up, and may write the value block.
+    /// Releases a client's lock, and optionally writes the value block.
     pub fn unlock(&mut self, cluster: &mut Cluster, node: NodeId, token: u64, value: Option<u64>) {
         let held = |own: &&Own| own.state == State::Held;
         let Some((own, id)) = self.locks.all.get(&token).filter(held).and_then(|own| Some((own, own.id?)))
         else {
             return;
         };
-        // What a node writes that was fenced and does not know it is for nobody, unless it reaches a master that does not know either.
+        // A value from a node that does not know it was fenced is ignored, unless it reaches a master that does not know either.
         let is_over = self.is_over(cluster, (node, own.incarnation, &own.life));
         let Some(own) = self.locks.all.get_mut(&token) else { return };
         own.state = State::GivenUp;
@@ -195,7 +195,7 @@ impl Volumes {
         }
     }
 
-    /// Something that was asked of a lock has ended.
+    /// Handles the completion of a lock request.
     pub fn done(&mut self, cluster: &mut Cluster, node: NodeId, done: &Completion) {
         let twice = cluster.mutation == Some(Mutation::AnswerTwice) && self.random.one_in(20);
         for _ in 0..=u32::from(twice) {
@@ -216,7 +216,7 @@ impl Volumes {
                 (own.state, own.id) = (State::Held, Some(done.lock));
                 let own = own.clone();
                 if self.is_over(cluster, (node, own.incarnation, &own.life)) {
-                    // It was granted before the node was fenced, of which that does not know.
+                    // The lock was granted before the node was fenced, and the node does not know about the fencing.
                     Told::Granted(None)
                 } else {
                     self.locks.uses(now, &name);
@@ -258,20 +258,20 @@ impl Volumes {
         Ok(())
     }
 
-    /// Whether a life of a node can do nothing any more.
+    /// Whether an incarnation of a node can no longer have any effect.
     pub fn is_over(&self, cluster: &Cluster, (node, incarnation, life): (NodeId, u64, &Life)) -> bool {
         let machine = &cluster.machines[&node];
         if cluster.devices.refuses(life) && !cluster.may_use_locks(node) {
             return true;
         }
         if machine.node.is_none() || machine.incarnation != incarnation {
-            // What was on its way from it to the storage is there by now.
+            // Wait until its writes in flight have reached the storage.
             return machine.died.is_none_or(|at| cluster.now() >= at + QUIET);
         }
         self.nodes.get(&node).is_some_and(|live| live.life.as_ref().is_some_and(|now| now != life))
     }
 
-    /// Nobody has what does not go with it.
+    /// Checks that no other client holds an incompatible lock.
     fn excludes(&self, cluster: &Cluster, own: &Own) -> Result<(), Failure> {
         for other in self.locks.all.values().filter(|other| other.name == own.name) {
             let is_held = matches!(other.state, State::Held | State::Lost);
@@ -298,7 +298,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// What a user reads in the value block, if it may rely on it: the last value, but for those whose writers were lost meanwhile.
+    /// Checks and returns the value block, if the client may rely on it. It must be the last value written, except that values
+    /// from failed writers may be missing.
     fn value(&self, cluster: &Cluster, own: &Own, done: &Completion) -> Result<Option<u64>, Failure> {
         let Some(value) = done.value.filter(|_| !done.is_value_lost && own.mode > Mode::Cr) else {
             return Ok(None);
@@ -328,7 +329,7 @@ impl Volumes {
         )
     }
 
-    /// Whoever writes a text has the group's lock, or had it when it was lost.
+    /// Checks that a writer of metadata holds the volume group's lock, or held it when its node failed.
     pub fn may_write_texts(&self, cluster: &Cluster, life: &Life) -> Result<(), Failure> {
         let has = |own: &Own| {
             own.life == *life

@@ -1,4 +1,4 @@
-//! A node's threads: the lock manager, as ha_locks drives it, and what hears of other nodes' changes.
+//! A node's simulated threads: the lock manager as ha_locks drives it, and the listener for other nodes' changes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -17,39 +17,39 @@ use super::locks::Told;
 use super::others::{OTHERS, Other};
 use super::{Cluster, Event, LOCKSPACE, Mutation, Thread, Volumes, Who, us};
 
-/// How often the lock manager looks until when the node may act.
+/// The interval at which the lock manager checks the node's lease.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// A start of a node.
+/// The state of a running node.
 pub(super) struct Live {
     pub incarnation: u64,
-    /// As whom it acts.
+    /// The incarnation as which the node acts.
     pub life: Option<Life>,
     pub dlm: Dlm,
     pub everywhere: Everywhere,
     pub engine: Engine,
-    /// Connections to other lock managers, and what waits for one.
+    /// The connections to other lock managers, the pending connection attempts, and the frames that wait for a connection.
     pub links: BTreeMap<NodeId, u64>,
     pub calls: BTreeSet<NodeId>,
     pub unsent: BTreeMap<NodeId, Vec<Vec<u8>>>,
-    /// What is to be said to the groups.
+    /// The messages waiting to be sent to the groups.
     words: VecDeque<(Thread, Vec<u8>)>,
     is_joined: bool,
-    /// Writes that have not ended: those of data have their volume.
+    /// The writes in flight. Data writes carry their volume.
     pub flying: BTreeMap<u64, Option<Uuid>>,
-    /// What a thread was told to give up, and has not yet.
+    /// Whether each thread was told to release its state and has not done so yet.
     gives_up: [bool; 2],
-    /// And hears nothing more after that: its node leaves the cluster.
+    /// Whether each thread will get no more events after that, because its node is leaving the cluster.
     ends: [bool; 2],
     pub command: Option<Command>,
     pub activations: [Option<Activation>; ACTIVATIONS],
     pub others: [Option<Other>; OTHERS],
-    /// The last turn that each user waits for.
+    /// The most recently scheduled timer of each client.
     turns: BTreeMap<Who, u64>,
 }
 
 impl Live {
-    /// Its volumes were given up for good.
+    /// Whether the node has released its volumes permanently.
     pub fn has_ended(&self) -> bool {
         self.ends[Thread::Volumes as usize]
     }
@@ -96,7 +96,7 @@ impl Volumes {
         }
     }
 
-    /// A user's next turn comes within so many microseconds.
+    /// Schedules a client's next step within `most` microseconds.
     pub fn turn(&mut self, cluster: &mut Cluster, node: NodeId, who: Who, most: u64) {
         let after = self.random.time(us(10), us(most));
         let number = self.number();
@@ -111,7 +111,7 @@ impl Volumes {
         }
     }
 
-    /// A node can use the lockspace. Where it is the only one, nobody knows the value blocks.
+    /// A node has joined the lockspace. If it is the only member, the value blocks are lost.
     fn joined(&mut self, cluster: &Cluster, node: NodeId) {
         let knows = |(other, live): (&NodeId, &Live)| {
             let life = live.life.as_ref().filter(|_| live.is_joined && *other != node);
@@ -125,7 +125,7 @@ impl Volumes {
         }
     }
 
-    /// Calls a node's lock manager, which has to know first until when it may act.
+    /// Calls a node's lock manager, after giving it the expiry time of the node's lease.
     pub fn call_locks<T>(
         &mut self,
         cluster: &Cluster,
@@ -159,7 +159,7 @@ impl Volumes {
         }
     }
 
-    /// A thread reads what its group heard.
+    /// Delivers a group event to a thread.
     pub fn hear(&mut self, cluster: &mut Cluster, node: NodeId, thread: Thread, news: &News) {
         cluster.trace.say(cluster.time.now(), format_args!("{node}: {thread:?} hears {news:?}"));
         let Some(live) = self.nodes.get_mut(&node) else { return };
@@ -181,7 +181,7 @@ impl Volumes {
         }
         self.call_members(cluster, node);
         if matches!(news, News::Ended { .. }) {
-            // Also where it had no locks to lose.
+            // Release even if the thread had no locks to lose.
             self.nodes.get_mut(&node).into_iter().for_each(|live| live.gives_up[thread as usize] = true);
             self.settle(cluster);
             self.release(cluster, node);
@@ -207,12 +207,12 @@ impl Volumes {
         }
     }
 
-    /// What a node says to all others with volumes.
+    /// Sends a node's message to all nodes that have volumes.
     pub fn say_everywhere(&mut self, cluster: &mut Cluster, node: NodeId, act: Act) {
         self.carry_out(cluster, node, act);
     }
 
-    /// Lets everybody do what follows from all that happened.
+    /// Processes outputs and client events until none are left.
     pub fn settle(&mut self, cluster: &mut Cluster) {
         loop {
             let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
@@ -250,7 +250,7 @@ impl Volumes {
         moved
     }
 
-    /// Says what is to be said, as long as the node takes it.
+    /// Sends the queued group messages for as long as the node accepts them.
     fn say(&mut self, cluster: &mut Cluster, node: NodeId) {
         while let Some(live) = self.nodes.get_mut(&node) {
             let Some((thread, word)) = live.words.pop_front() else { return };
@@ -260,7 +260,7 @@ impl Volumes {
                 cluster.soon(us(1000), Event::Say { node, incarnation: live.incarnation });
                 return;
             }
-            // Who was evicted meanwhile hears of that.
+            // Ignore other errors, because an evicted node is notified separately.
         }
     }
 
@@ -277,7 +277,7 @@ impl Volumes {
                 (live.command, live.activations, live.others) = Default::default();
                 let unsent = std::mem::take(&mut live.unsent);
                 let all: Vec<Who> = live.turns.keys().copied().collect();
-                // As the engine does: what was to be sent is of a stay that is over.
+                // Discard the unsent frames as the engine does, because they belong to a membership that has ended.
                 for peer in unsent.into_keys() {
                     self.call_locks(cluster, node, |dlm, now| dlm.handle_end(now, peer));
                 }
@@ -292,7 +292,7 @@ impl Volumes {
         }
     }
 
-    /// Threads that were told to give all up say so once nothing of theirs is on its way.
+    /// Lets threads that were told to release their state confirm it, once they have no writes in flight.
     pub fn release(&mut self, cluster: &mut Cluster, node: NodeId) {
         let Some(live) = self.nodes.get_mut(&node) else { return };
         for thread in [Thread::Locks, Thread::Volumes] {

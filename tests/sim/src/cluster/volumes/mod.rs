@@ -1,4 +1,4 @@
-//! Nodes that change one volume group in turns, and have its volumes active, each on one node.
+//! Simulates nodes that take turns changing one volume group, and that activate each of its volumes on one node at a time.
 //!
 //! ```text
 //!   users: commands, activations, others (`commands`, `activation`, `others`)
@@ -9,23 +9,23 @@
 //!   ha_node::Node, a group for each of the two
 //! ```
 //!
-//! The machines are the product's, and so are the texts on the disks and each write of a commit. Of this world are the threads between
-//! the machines, which hear of the cluster late and each by itself, the connections, the storage and the users. A node that is lost goes on with
-//! all that it does until the storage refuses it or its power is gone.
+//! The state machines, the metadata texts and the writes of each commit come from production code. The simulator supplies the
+//! connections, the storage, the clients, and the threads between the state machines, each of which receives cluster events with
+//! its own delay. A failed node continues all its work until the storage refuses it or it loses power.
 //!
-//! | what must hold | where it is checked | what breaks it |
+//! | invariant | checked in | violated by |
 //! |---|---|---|
-//! | no two nodes that may still act have locks that exclude each other | `locks` | `HideLock` |
-//! | the locks of a lost node are free once it is harmless, and no earlier | `locks` | `FreeEarly` |
-//! | who reads a value block gets the last one that was written, or hears that it may not be | `locks` | `LoseValue` |
-//! | each request for a lock ends once | `locks` | `AnswerTwice` |
-//! | nobody waits for ever, and in the end there is no lock, no question and no task | `checks` | `LoseUnlock` |
-//! | the group's seqno grows with each text | `disks` | `KeepGroup` |
-//! | at each moment the disks say the old group or the new one, whole | `disks` | `CommitAtOnce` |
-//! | nobody writes a text without the group's lock | `storage` | `WriteUnlocked` |
-//! | no write lands on an extent that is not its volume's by what the disks say | `storage` | `SkipSuspend` |
-//! | a volume is exclusively active on one node | `activation` | `ActivateBusy` |
-//! | all nodes have the tables of a change that ended well | `commands` | `SkipReload` |
+//! | no two nodes with valid leases hold incompatible locks | `locks` | `HideLock` |
+//! | the locks of a failed node are released once it is fenced, and no earlier | `locks` | `FreeEarly` |
+//! | a reader of a value block gets the last value written, or is told that it may be invalid | `locks` | `LoseValue` |
+//! | each lock request completes exactly once | `locks` | `AnswerTwice` |
+//! | no client waits forever, and no lock, request or task is left in the end | `checks` | `LoseUnlock` |
+//! | the volume group's seqno increases with each text | `disks` | `KeepGroup` |
+//! | the disks always hold the complete old or the complete new volume group | `disks` | `CommitAtOnce` |
+//! | no node writes metadata without the volume group's lock | `storage` | `WriteUnlocked` |
+//! | no write lands on an extent that the on-disk metadata does not assign to its volume | `storage` | `SkipSuspend` |
+//! | a volume is exclusively active on at most one node | `activation` | `ActivateBusy` |
+//! | after a successful change, all nodes have the new tables | `commands` | `SkipReload` |
 
 mod activation;
 mod checks;
@@ -55,10 +55,10 @@ use locks::{Locks, Told};
 use manager::Live;
 use storage::Write;
 
-/// The lockspace that everything here is in.
+/// The lockspace of all locks in this simulation.
 const LOCKSPACE: &str = "clvmd";
 
-/// The threads of a node that hear of the cluster.
+/// The threads of a node that receive cluster events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Thread {
     Locks,
@@ -78,54 +78,54 @@ impl Thread {
     }
 }
 
-/// Who wants something on a node. Each does one thing at a time.
+/// A client on a node. Each does one thing at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Who {
-    /// Changes the group.
+    /// A command that changes the volume group.
     Command,
-    /// Has a volume active.
+    /// An activation of a volume.
     Activation(usize),
-    /// Uses locks for something else.
+    /// A lock client that is unrelated to volumes.
     Other(usize),
 }
 
-/// What is going to happen. An incarnation names the start of a node that it is meant for.
+/// A scheduled event. `incarnation` identifies the boot of the node that the event is meant for.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// A thread reads what its group heard.
+    /// A thread receives a group event.
     News { node: NodeId, incarnation: u64, thread: Thread, news: News },
-    /// The lock manager looks at the clock.
+    /// The lock manager checks its timers.
     Look { node: NodeId, incarnation: u64 },
-    /// What could not be said to a group is tried again.
+    /// Sending to a group is retried.
     Say { node: NodeId, incarnation: u64 },
     /// A lock manager tries to connect to another one.
     Call { node: NodeId, incarnation: u64, peer: NodeId },
-    /// That one has the connection, too.
+    /// The called lock manager accepts the connection.
     Accept { node: NodeId, incarnation: u64, peer: NodeId, line: u64 },
     /// The next frame arrives.
     Arrive { to: NodeId, from: NodeId, line: u64 },
     /// A node notices that a connection is gone.
     Notice { node: NodeId, peer: NodeId, line: u64 },
-    /// A thread has ended, and leaves its group.
+    /// A thread has stopped and leaves its group.
     Part { node: NodeId, incarnation: u64, thread: Thread },
-    /// A start of a node is over, which was so in the middle of something else.
+    /// Stops a node that went down while another event was being handled.
     Over { node: NodeId, incarnation: u64 },
-    /// A user does the next thing.
+    /// A client takes its next step.
     Turn { node: NodeId, incarnation: u64, who: Who, number: u64 },
-    /// One has read the disks.
+    /// A client has read the disks.
     Read { node: NodeId, incarnation: u64, who: Who },
-    /// The node has read them, to make its tables anew.
+    /// The node has read the disks in order to rebuild its tables.
     Reload { node: NodeId, incarnation: u64, task: u64 },
-    /// A write comes to the storage,
+    /// A write arrives at the storage.
     Write(Write),
-    /// is on the medium,
+    /// A write reaches stable storage.
     Land(Write),
-    /// and its node knows how it ended.
+    /// A node receives the result of a write.
     Written { node: NodeId, incarnation: u64, number: u64, is_good: bool },
 }
 
 impl Event {
-    /// Which node has to be awake for that.
+    /// Returns the node that must be running to process the event.
     pub fn needs(&self) -> Option<NodeId> {
         match self {
             Event::Write(_) | Event::Land(_) | Event::Over { .. } => None,
@@ -144,7 +144,7 @@ impl Event {
         }
     }
 
-    /// The start that it is meant for.
+    /// Returns the incarnation that the event is meant for.
     fn incarnation(&self) -> Option<u64> {
         match self {
             Event::News { incarnation, .. }
@@ -162,31 +162,31 @@ impl Event {
     }
 }
 
-/// What a cluster's node tells both threads without a word between.
+/// The state that a cluster node shares with both threads directly, without a message.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Post {
-    /// Whether the lock manager's group may act, as long as the node says.
+    /// Whether the lock manager's group may act while the node's lease is valid.
     acts: bool,
-    /// When the last news of each thread are read.
+    /// The delivery time of each thread's last queued event.
     last: [Mono; 2],
 }
 
-/// See the module.
+/// The state of the clustered volume simulation.
 pub(super) struct Volumes {
     nodes: BTreeMap<NodeId, Live>,
     lines: Lines,
     disks: Disks,
     locks: Locks,
-    /// What users are to hear.
+    /// The events waiting to be delivered to clients.
     told: VecDeque<(NodeId, Who, Told)>,
-    /// Numbers for whatever needs one.
+    /// A counter for unique numbers.
     count: u64,
-    /// Users begin nothing any more.
+    /// Clients start no new work.
     rests: bool,
-    /// What ended well.
+    /// The numbers of successful changes and activations.
     changes: u32,
     activations: u32,
-    /// What nodes found first ([`Mutation::KeepGroup`]).
+    /// The volume group as each node first read it ([`Mutation::KeepGroup`]).
     known: BTreeMap<NodeId, VolumeGroup>,
     random: SeededRandom,
 }
@@ -196,7 +196,7 @@ fn us(n: u64) -> Duration {
 }
 
 impl Volumes {
-    /// A group without volumes, and nodes that are off.
+    /// Creates an empty volume group, with all nodes off.
     pub fn new(seed: u64) -> Volumes {
         let mut random = SeededRandom::new(seed ^ 0x6c76_6d32);
         Volumes {
@@ -252,7 +252,7 @@ impl Volumes {
         self.settle(cluster);
     }
 
-    /// Users hear something.
+    /// Delivers an event to a client.
     fn tell(&mut self, cluster: &mut Cluster, node: NodeId, who: Who, told: Told) {
         match who {
             Who::Command => self.go_on_with_command(cluster, node, told),
@@ -263,7 +263,7 @@ impl Volumes {
 }
 
 impl Cluster {
-    /// Calls the volumes, where there are any.
+    /// Calls the volume simulation, if the scenario has one.
     fn clustered<T>(&mut self, call: impl FnOnce(&mut Volumes, &mut Cluster) -> T) -> Option<T> {
         let mut volumes = self.volumes.take()?;
         let result = call(&mut volumes, self);
@@ -275,12 +275,12 @@ impl Cluster {
         self.time.after(after, What::Volumes(event));
     }
 
-    /// Something happens to them.
+    /// Delivers an event to the volume simulation.
     pub(super) fn at_volumes(&mut self, event: Event) {
         self.clustered(|volumes, cluster| volumes.happen(cluster, event));
     }
 
-    /// A node's machine has started.
+    /// Starts the threads of a node whose host has booted.
     pub(super) fn volumes_start(&mut self, id: NodeId) {
         if self.volumes.is_none() {
             return;
@@ -291,7 +291,7 @@ impl Cluster {
         self.clustered(|volumes, cluster| volumes.start(cluster, id));
     }
 
-    /// Its power is gone, or its process.
+    /// Stops the threads of a node that has lost power or whose process has exited.
     pub(super) fn volumes_stop(&mut self, id: NodeId) {
         self.machine(id).threads = Post::default();
         if self.scenario.volumes && self.clustered(|volumes, cluster| volumes.stop(cluster, id)).is_none() {
@@ -300,7 +300,7 @@ impl Cluster {
         }
     }
 
-    /// A group of a node hears something: its thread will, a little later. False: it is another one's.
+    /// Queues a group event for its thread. Returns false if the group belongs to neither thread.
     pub(super) fn volumes_hear(&mut self, id: NodeId, group: &str, news: &News) -> bool {
         let Some(thread) = Thread::of(group) else { return false };
         let late = self.random.time(us(20), us(3000));
@@ -322,14 +322,14 @@ impl Cluster {
         true
     }
 
-    /// Until when a node may act, by its own clock.
+    /// Returns when a node's lease expires, on its own clock.
     fn acts_until(&self, id: NodeId) -> Mono {
         let machine = &self.machines[&id];
         let until = machine.node.as_ref().and_then(ha_node::Node::acts_until);
         until.filter(|_| machine.threads.acts).unwrap_or(Mono::ZERO)
     }
 
-    /// Whether it may at this moment.
+    /// Whether a node's lease is valid now.
     fn may_use_locks(&self, id: NodeId) -> bool {
         self.machines[&id].clock().local(self.time.now()) < self.acts_until(id)
     }

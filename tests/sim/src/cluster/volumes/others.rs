@@ -1,4 +1,5 @@
-//! Users of locks that have nothing to do with volumes: shared and exclusive ones, queued or not, with value blocks.
+//! Lock clients that are unrelated to volumes. They take shared and exclusive locks, with or without queuing, and use value
+//! blocks.
 
 use base::{Entropy, NodeId};
 use ha_dlm::{Flags, Mode};
@@ -7,12 +8,12 @@ use world::Dice;
 use super::locks::Told;
 use super::{Cluster, Volumes, Who};
 
-/// Of each node.
+/// The number of such clients per node.
 pub(super) const OTHERS: usize = 2;
-/// So few that they meet.
+/// The number of lock names. It is small so that clients contend.
 const NAMES: u64 = 3;
 
-/// What one does.
+/// The lock that a client holds or has requested.
 #[derive(Debug)]
 pub(super) struct Other {
     lock: u64,
@@ -36,7 +37,7 @@ impl Volumes {
                     live.others[at] = lock.map(|lock| Other { lock });
                 }
             }
-            // It has it for a while.
+            // Hold the lock for a while.
             (Some(_), Told::Granted(..)) => self.turn(cluster, node, who, 30_000),
             (Some(lock), Told::Turn) => {
                 let value = self.number();

@@ -1,4 +1,5 @@
-//! The way of a write from a node to the disks. It may be there when its node is not any more; it is not once the node was fenced.
+//! The path of a write from a node to the disks. A write may land after its node has died, but not after the node has been
+//! fenced.
 
 use std::time::Duration;
 
@@ -12,28 +13,28 @@ use super::locks::Told;
 use super::{Cluster, Event, Volumes, Who, us};
 use crate::Failure;
 
-/// What is written.
+/// The contents of a write.
 #[derive(Clone, Debug)]
 pub(in crate::cluster) enum Bytes {
-    /// A part of a text, or a header.
+    /// Part of a metadata text, or a header.
     Text { device: usize, offset: u64, bytes: Vec<u8> },
     /// Data of a volume.
     Data { volume: Uuid, extent: Extent },
 }
 
-/// See the module.
+/// A write in flight.
 #[derive(Debug)]
 pub(in crate::cluster) struct Write {
     node: NodeId,
     incarnation: u64,
-    /// As whom the node writes.
+    /// The incarnation as which the node writes.
     life: Life,
     number: u64,
     bytes: Bytes,
 }
 
 impl Volumes {
-    /// A node writes. None: it does not know yet as whom.
+    /// Issues a write. Returns `None` if the node has no active incarnation yet.
     pub fn write(&mut self, cluster: &mut Cluster, node: NodeId, bytes: Bytes) -> Option<u64> {
         let number = self.number();
         let live = self.nodes.get_mut(&node)?;
@@ -90,7 +91,7 @@ impl Volumes {
         )))
     }
 
-    /// A node knows the end of a write.
+    /// Delivers the result of a write to its node.
     pub fn written(&mut self, cluster: &mut Cluster, node: NodeId, number: u64, is_good: bool) {
         let Some(live) = self.nodes.get_mut(&node) else { return };
         if live.flying.remove(&number) == Some(None) {
