@@ -1,9 +1,9 @@
-//! What was asked, what was answered, and whether that may be.
+//! Records the initiators' commands and checks their results.
 //!
-//! Data are judged by [`Oracle`], one for each unit. Reservations are judged by a model of the persistent reservations of
-//! unit 0 that follows the commands: one changes them at a time, and where the outcome of one is not known, they are
-//! read back before the next. While the model is sure, every write of an initiator that must not write has to be refused,
-//! and every write of one that may has to be let through.
+//! Data is checked by one [`Oracle`] per LUN. Reservations are checked against a model of LUN 0's persistent reservations that
+//! follows the commands. Only one command changes them at a time, and if its outcome is unknown, they are read back before the
+//! next. While the model is certain, the target must refuse every write that the reservation forbids and accept every write that
+//! it allows.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,9 +17,9 @@ use crate::initiator::{Ask, End};
 use crate::target::sense_key;
 use crate::{Failure, fail};
 
-/// Bytes of a logical block.
+/// The logical block size in bytes.
 pub const BLOCK: u64 = 512;
-/// The unit with reservations.
+/// The LUN that has reservations.
 const RESERVED_UNIT: u32 = 0;
 
 /// A change of reservations.
@@ -49,7 +49,7 @@ struct Item {
     work: Work,
 }
 
-/// Persistent reservations as they must be.
+/// The expected persistent reservations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Reservations {
     registered: Vec<bool>,
@@ -60,7 +60,7 @@ impl Reservations {
     fn may_write(&self, who: usize) -> bool {
         match self.holder {
             None => true,
-            // WRITE EXCLUSIVE, and the same for registrants only (SPC-4 5.13.1).
+            // Write Exclusive, or Write Exclusive - Registrants Only (SPC-4 5.13.1).
             Some((holder, kind)) => holder == who || (kind == 5 && self.registered[who]),
         }
     }
@@ -90,43 +90,43 @@ impl Reservations {
     }
 }
 
-/// What the world learns of an end.
+/// What the simulation needs to know about a command's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nothing that concerns it.
+    /// Nothing that concerns the simulation.
     Fine,
-    /// A TEST UNIT READY ended GOOD.
+    /// A TEST UNIT READY completed with GOOD.
     Ready,
-    /// Nobody knows what a TEST UNIT READY came to.
+    /// The outcome of a TEST UNIT READY is unknown.
     Unknown,
-    /// A TEST UNIT READY met a unit attention with this additional sense code.
+    /// A TEST UNIT READY reported a unit attention with this additional sense code.
     Attention(u8),
 }
 
-/// See the module.
+/// The model of the LUNs' data and reservations, and the outstanding commands.
 pub struct Judge {
     oracles: Vec<Oracle>,
     items: BTreeMap<u64, Item>,
     next: u64,
     reservations: Reservations,
-    /// The model is what the unit has.
+    /// The model is known to match the LUN.
     sure: bool,
-    /// Moves whenever the reservations may.
+    /// Incremented whenever the reservations may change.
     version: u64,
-    /// A reservation command is under way.
+    /// A reservation command is in flight.
     busy: bool,
-    /// Who read the keys, and what they were.
+    /// The initiator that read the keys, and the keys.
     keys_read: Option<(usize, Vec<u64>)>,
     /// The reservation is being read.
     reading: bool,
     /// The disks may fail.
     pub errors_expected: bool,
-    /// Commands that ended with each of these: GOOD, refused, failed, resolved.
+    /// The number of commands with each outcome: GOOD, refused, failed and resolved.
     pub ends: [u64; 4],
 }
 
 impl Judge {
-    /// For so many units and initiators.
+    /// Creates a model for the given numbers of LUNs and initiators.
     pub fn new(units: usize, initiators: usize) -> Self {
         Judge {
             oracles: (0..units).map(|_| Oracle::new(BLOCK as usize).strict()).collect(),
@@ -183,7 +183,7 @@ impl Judge {
         self.ask(initiator, unit, work, cdb, 0, vec![0; BLOCK as usize])
     }
 
-    /// SYNCHRONIZE CACHE(10) of everything.
+    /// SYNCHRONIZE CACHE(10) of the whole LUN.
     pub fn flush(&mut self, initiator: usize, unit: u32) -> Ask {
         let token = self.oracles[unit as usize].flush();
         self.ask(initiator, unit, Work::Flush(token), cdb::synchronize_cache(), 0, Vec::new())
@@ -199,7 +199,7 @@ impl Judge {
             .then(|| (self.version, self.reservations.may_write(initiator)))
     }
 
-    /// The next reservation command that `initiator` sends, where none is under way.
+    /// Returns the next reservation command for `initiator`, unless one is in flight.
     pub fn reservation(&mut self, initiator: usize, random: &mut SeededRandom) -> Option<Ask> {
         if self.busy {
             return None;
@@ -238,7 +238,7 @@ impl Judge {
         };
         let mut cdb = [0; 16];
         (cdb[0], cdb[1], cdb[2], cdb[8]) = (0x5f, action, kind, 24);
-        // APTPL: what is registered outlives a loss of power (SPC-4 5.13.5).
+        // APTPL: registrations survive a power loss (SPC-4 5.13.5).
         let data = cdb::reserve_list(own, other, action == 6).to_vec();
         Some(self.ask(initiator, RESERVED_UNIT, Work::Change(change), cdb, 0, data))
     }
@@ -247,7 +247,7 @@ impl Judge {
         self.ask(initiator, RESERVED_UNIT, Work::ReadKeys, cdb::read_keys(512), 512, Vec::new())
     }
 
-    /// The second half of reading reservations back.
+    /// Returns the READ RESERVATION that follows READ KEYS when the reservations are read back.
     pub fn read_reservation(&mut self, initiator: usize) -> Option<Ask> {
         if std::mem::replace(&mut self.reading, true) {
             return None;
@@ -262,12 +262,12 @@ impl Judge {
         ))
     }
 
-    /// Who read the keys, and reads the reservation next.
+    /// Returns the initiator that has read the keys and must read the reservation next.
     pub fn reader(&self) -> Option<usize> {
         self.keys_read.as_ref().map(|k| k.0).filter(|_| !self.reading)
     }
 
-    /// A command ended.
+    /// Checks the result of a command.
     pub fn end(&mut self, token: u64, end: &End) -> Result<Verdict, Failure> {
         let Some(item) = self.items.remove(&token) else { fail!("command {token} ended twice") };
         let Item { initiator, unit, work } = item;
@@ -278,7 +278,7 @@ impl Judge {
         let outcome = match end {
             End::Resolved => Outcome::Resolved,
             End::Status { status: 0, .. } => Outcome::Good,
-            // RESERVATION CONFLICT, BUSY, TASK SET FULL, unit attention: nothing was done.
+            // After RESERVATION CONFLICT, BUSY, TASK SET FULL or a unit attention, the command had no effect.
             End::Status { status: 0x18 | 0x08 | 0x28, .. } => Outcome::Refused,
             End::Status { status: 0x40, .. } => Outcome::Resolved,
             End::Status { status: 0x02, .. } if key == Some(6) => Outcome::Refused,
@@ -420,7 +420,7 @@ impl Judge {
         Ok(())
     }
 
-    /// The power of a unit's disk went. `medium` gives the bytes of a block.
+    /// Checks a LUN's disk after a power loss. `medium` reads a block from stable storage.
     pub fn crashed(
         &mut self,
         unit: usize,
@@ -438,15 +438,15 @@ impl Judge {
         Ok(())
     }
 
-    /// The target was killed. What it knew of failed flushes is gone with it, and what every initiator is told instead, by
-    /// the unit attention for power on, is that volatile caches may have lost what they held (SPC-4 5.8).
+    /// Records that the target was killed and forgot its failed flushes. Instead, the power-on unit attention tells every
+    /// initiator that volatile caches may have lost their contents (SPC-4 5.8).
     pub fn killed(&mut self) {
         if self.errors_expected {
             self.oracles.iter_mut().for_each(Oracle::doubt);
         }
     }
 
-    /// Commands that did not end.
+    /// Returns the number of outstanding commands.
     pub fn open(&self) -> usize {
         self.items.len()
     }

@@ -1,6 +1,7 @@
-//! The simulator: real machines, one thread, a virtual clock, a virtual network and virtual disks, all from one seed.
+//! The deterministic simulator. It runs the real state machines on one thread, with a virtual clock, network and disks, all
+//! driven by one seed.
 //!
-//! There are four worlds. One has real targets and an initiator that believes nothing:
+//! There are four kinds of simulation. The first has real targets and a checking initiator:
 //!
 //! ```text
 //!   Initiator ─┐                            ┌─ session Machine ── scsi Task ── LogicalUnit
@@ -9,35 +10,45 @@
 //!         └─ judged by: Oracle (data), Reservations (who may write), the initiator's own protocol checks
 //! ```
 //!
-//! The other has a real host before them: sessions, disks, several paths, and block requests on top ([`san`]). The third is a cluster of nodes
-//! that agree on who is there and fence who is not ([`cluster`]). The fourth has the directors of a load balancer ([`lvs`]).
+//! The second puts a real initiator host in front of the targets, with sessions, disks, multiple paths and block requests
+//! ([`san`]). The third is a cluster whose nodes agree on membership and fence failed nodes ([`cluster`]). The fourth has the
+//! directors of a load balancer ([`lvs`]).
 //!
-//! | module | what it owns |
+//! | module | contents |
 //! |---|---|
-//! | [`target`] | a target: the machine, the units, tasks, task management; may be mutated |
-//! | [`node`] | a target with its disks, through crashes |
-//! | [`initiator`] | an initiator that checks every byte that it is told |
-//! | [`host`] | a host: initiator sessions and the disks behind them; may be mutated |
-//! | [`judge`] | what initiators asked and were answered, and whether that may be |
-//! | [`single`] | initiators and a target: the load, the accidents; what is switched on |
+//! | [`target`] | a target: the session state machine, LUNs, tasks and task management; supports mutations |
+//! | [`node`] | a target with its disks, across crashes |
+//! | [`initiator`] | an initiator that checks every byte it receives |
+//! | [`host`] | an initiator host: sessions and their disks; supports mutations |
+//! | [`judge`] | the record of initiators' commands, and the checks of their results |
+//! | [`single`] | initiators and one target: load, faults and scenarios |
 //! | [`san`] | the same for a host and its targets |
-//! | [`cluster`] | nodes of a cluster: network, storage, power, and what must hold |
-//! | [`lvs`] | directors that share an address and their connections; may be mutated |
-//! | [`run`] | one seed, many seeds, replay |
-//! | [`shrink`] | a failing schedule of accidents, until nothing can be left out |
+//! | [`cluster`] | cluster nodes: network, storage, power and invariants |
+//! | [`lvs`] | directors that share an address and their connections; supports mutations |
+//! | [`run`] | running one seed or many, and replay |
+//! | [`shrink`] | minimizing a failing fault schedule |
 //!
-//! Clock, networks, disks, traces and schedules are those of common/world. A simulation of another family brings its machines, what
-//! goes wrong and what must hold, and a line in [`run`].
+//! The clock, networks, disks, traces and schedules come from common/world. To simulate another subsystem, add its state
+//! machines, faults and invariants, and a line in [`run`].
 //!
-//! Invariants that are checked at every step: a command is answered at most once, and not at all once its abort or a reset
-//! was answered; numbers and tags follow RFC 7143; a read returns a version that may be there ([`world::disk::Oracle`]);
-//! what was acknowledged as durable is there after a crash; a refused write is never seen; a reservation with APTPL
-//! outlives crashes and keeps others from writing; unit attentions are told; memory, tasks and queues stay bounded, and
-//! are given back in the end; nothing waits for ever once the accidents are over; nothing panics.
+//! These invariants are checked at every step:
 //!
-//! Of a host, besides: a request ends exactly once, with its buffers; what a flush or a FUA write covered is on the medium,
-//! whatever path, session or power was lost meanwhile; no old data come back after newer ones were acknowledged; an error
-//! comes only where all paths have been lost for the replacement time, then promptly, and service comes back.
+//! - A command is answered at most once, and never after its abort or a reset was answered.
+//! - Sequence numbers and tags follow RFC 7143.
+//! - A read returns a version that the block may hold ([`world::disk::Oracle`]).
+//! - Data that was acknowledged as durable survives a crash, and a refused write is never visible.
+//! - A reservation with APTPL survives crashes and keeps other initiators from writing.
+//! - Unit attentions are reported.
+//! - Memory, tasks and queues stay bounded, and are released in the end.
+//! - Nothing waits forever once the faults have ended, and nothing panics.
+//!
+//! For a host, these also apply:
+//!
+//! - A request completes exactly once, with its buffers.
+//! - Data covered by a flush or a FUA write is on stable storage, despite any loss of paths, sessions or power.
+//! - Old data never reappears after newer data was acknowledged.
+//! - An error occurs only after all paths have been down for the replacement timeout, and then promptly. Service resumes
+//!   afterwards.
 
 pub mod cluster;
 pub mod host;
@@ -52,7 +63,7 @@ pub mod shrink;
 pub mod single;
 pub mod target;
 
-/// Something that must not be.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure(pub String);
 
@@ -64,7 +75,7 @@ impl std::fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// Fails with a formatted text.
+/// Returns a failure with a formatted message.
 #[macro_export]
 macro_rules! fail {
     ($($arg:tt)*) => {

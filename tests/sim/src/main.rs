@@ -1,5 +1,4 @@
-//! `plinth-sim --seeds N [--seed S] [--scenario X] [--jobs J]`: runs simulated worlds, and names the seed of the first that
-//! fails.
+//! `plinth-sim --seeds N [--seed S] [--scenario X] [--jobs J]`: runs simulations, and reports the seed of the first that fails.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::process::ExitCode;
@@ -46,9 +45,9 @@ struct Arguments {
     list: bool,
 }
 
-/// Worlds in order.
+/// An ordered list of simulations to run.
 struct Soak {
-    /// With how many seeds each.
+    /// The scenarios, with the number of seeds for each.
     plans: Vec<(Plan, u64)>,
     start: u64,
     wrong: Option<Wrong>,
@@ -56,7 +55,7 @@ struct Soak {
     trace: bool,
 }
 
-/// The first world that failed, by its place.
+/// The first simulation that failed, with its index.
 type First = Option<(u64, Plan, Box<Failed>)>;
 
 impl Soak {
@@ -70,8 +69,8 @@ impl Soak {
         None
     }
 
-    /// Runs all, so many at a time, until one fails. Which one is named does not depend on who was faster: those before it are
-    /// ended first.
+    /// Runs the simulations, `jobs` at a time, until one fails. Earlier simulations are finished first, so the reported failure
+    /// does not depend on thread timing.
     fn run(&self, jobs: usize, bar: &ProgressBar) -> (Summary, First) {
         let (next, first) = (AtomicU64::new(0), Mutex::new(First::None));
         let total = Mutex::new(Summary::default());
@@ -104,7 +103,7 @@ impl Soak {
         )
     }
 
-    /// Says what failed, and how to see it again.
+    /// Prints the failure and the command to replay it.
     fn explain(&self, plan: Plan, failed: &Failed) {
         let (name, seed) = (plan.name(), failed.seed);
         println!("{name}: seed {seed} failed: {}", failed.failure);
@@ -165,14 +164,14 @@ fn main() -> Result<ExitCode> {
         schedule: arguments.schedule,
         trace: arguments.trace,
     };
-    // A panic is reported with its seed; its own words would tear the progress bar.
+    // A panic is reported with its seed. The default panic message would garble the progress bar.
     if !arguments.trace {
         std::panic::set_hook(Box::new(|_| {}));
     }
     let processors = std::thread::available_parallelism().map_or(1, |n| n.get());
     let jobs = if arguments.trace { 1 } else { arguments.jobs.unwrap_or(processors).max(1) };
     let total = soak.plans.iter().map(|p| p.1).sum();
-    // Draws on a terminal only.
+    // The bar is drawn only on a terminal.
     let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr())
         .with_style(ProgressStyle::with_template("{bar:40} {pos}/{len} {msg} {elapsed}, {eta} left")?);
     let began = Instant::now();

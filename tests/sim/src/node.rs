@@ -1,5 +1,5 @@
-//! A target node with its disks, through crashes: it is killed or loses power, rests, and starts again with what its disks
-//! kept.
+//! A target node and its disks across crashes. The node is killed or loses power, stays down for a while, and restarts with what
+//! its disks have persisted.
 
 use std::time::Duration;
 
@@ -11,23 +11,23 @@ use crate::{Failure, fail};
 use world::streams::Streams;
 use world::{FaultDevice, Trace};
 
-/// Buffers that a target may have out.
+/// The maximum number of buffer bytes that a target may have in use.
 const BUFFERS_MAX: usize = 64 << 20;
 
-/// See the module.
+/// A target node with its disks.
 pub struct Node {
-    /// The disks behind its units, in their order.
+    /// The backing disks, in LUN order.
     pub disks: Vec<FaultDevice>,
     config: TargetConfig,
     target: Option<Target>,
-    /// When it starts again, and what its own disk kept.
+    /// When the node restarts, and the state that its own disk has persisted.
     resting: Option<(Mono, Vec<Vec<u8>>)>,
     seed: u64,
     starts: u64,
 }
 
 impl Node {
-    /// A node that runs.
+    /// Starts a node.
     pub fn start(
         now: Mono,
         config: TargetConfig,
@@ -38,22 +38,22 @@ impl Node {
         Ok(Node { disks, config, target, resting: None, seed, starts: 1 })
     }
 
-    /// Its target, where it runs.
+    /// Returns the target, if it is running.
     pub fn target(&mut self) -> Option<&mut Target> {
         self.target.as_mut()
     }
 
-    /// Whether it runs.
+    /// Whether the target is running.
     pub fn runs(&self) -> bool {
         self.target.is_some()
     }
 
-    /// Whether it runs and nobody is connected to it.
+    /// Whether the target is running without any sessions or connections.
     pub fn is_idle(&self) -> bool {
         self.target.as_ref().is_some_and(|t| t.sessions() + t.connections() == 0)
     }
 
-    /// Fails where a target holds something after the last logout.
+    /// Fails if the target still holds tasks or buffers after the last logout.
     pub fn check_over(&self) -> Result<(), Failure> {
         let Some(target) = &self.target else { fail!("the target does not live in peace") };
         let (tasks, bytes) = (target.tasks(), target.used_bytes());
@@ -63,14 +63,14 @@ impl Node {
         Ok(())
     }
 
-    /// When something is due without input.
+    /// Returns when the next timer expires.
     pub fn next_due(&self) -> Mono {
         let disks = self.disks.iter().filter_map(FaultDevice::next_due);
         let target = self.target.iter().map(Target::next_due);
         disks.chain(target).chain(self.resting.iter().map(|r| r.0)).min().unwrap_or(Mono::NEVER)
     }
 
-    /// Lets its disks and its target do what is due.
+    /// Advances the disks and the target to `now`.
     pub fn pump(&mut self, now: Mono, net: &mut Streams, trace: &mut Trace) -> Result<(), Failure> {
         self.disks.iter().for_each(|d| {
             d.advance(now);
@@ -83,7 +83,7 @@ impl Node {
         Ok(())
     }
 
-    /// The target dies here and now, for `rest`: with the power of its disks, or as a process whose system lives on.
+    /// Crashes the target for the duration `rest`. With `power` its disks lose power too, and otherwise only the process dies.
     pub fn crash(&mut self, now: Mono, power: bool, rest: Duration, trace: &mut Trace) {
         let Some(target) = self.target.take() else { return };
         trace.note(now, "crash", &[u64::from(power)]);
@@ -94,7 +94,7 @@ impl Node {
                 trace.note(now, "lost", &[unit as u64, r.unflushed, r.kept, r.older]);
             }
         } else {
-            // What the process had given to the kernel is done before the process is gone.
+            // I/O that the process has submitted to the kernel completes before the process is gone.
             self.disks.iter().for_each(|d| {
                 d.clear_all();
                 d.release_all();
@@ -103,7 +103,7 @@ impl Node {
         }
     }
 
-    /// Starts it again where that is due, or at once.
+    /// Restarts the node if that is due, or immediately with `at_once`.
     pub fn restart(&mut self, now: Mono, at_once: bool, trace: &mut Trace) -> Result<bool, Failure> {
         let Some((_, kept)) = self.resting.take_if(|r| r.0 <= now || at_once) else { return Ok(false) };
         self.starts += 1;

@@ -1,4 +1,4 @@
-//! What sockets do with the batches of a session machine, of either end: they fill and empty them in pieces of any size.
+//! Models how sockets fill and drain the batches of either end's session state machine, in pieces of any size.
 
 use std::collections::VecDeque;
 
@@ -6,7 +6,7 @@ use base::Entropy;
 use base::random::SeededRandom;
 use block::{RxBatch, TxBatch};
 
-/// Moves bytes that came into the batch; now and then not all that would fit. Returns how many.
+/// Moves received bytes into the batch, sometimes fewer than would fit. Returns their number.
 pub fn fill(batch: &mut RxBatch, inbox: &mut VecDeque<u8>, random: &mut SeededRandom) -> usize {
     let room = batch.direct.as_ref().map_or(0, |d| d.len()) + batch.staging.len();
     let n = inbox.len().min(room);
@@ -25,7 +25,7 @@ pub fn fill(batch: &mut RxBatch, inbox: &mut VecDeque<u8>, random: &mut SeededRa
     n
 }
 
-/// The first bytes of the batch: as many as there is room for, now and then fewer.
+/// Returns the first bytes of the batch: up to `room`, and sometimes fewer.
 pub fn gather(batch: &TxBatch, room: usize, random: &mut SeededRandom) -> Vec<u8> {
     let n = batch.total.min(room);
     let n = if n > 1 && random.below(6) == 0 { 1 + random.below(n as u64) as usize } else { n };

@@ -1,4 +1,4 @@
-//! Runs seeds: one, many, and one again. A [`Plan`] is a scenario of any kind of world, a [`Wrong`] a mutation of any part.
+//! Runs and replays seeds. A [`Plan`] is a scenario of any simulation, and a [`Wrong`] is a mutation of any component.
 
 use world::caught;
 
@@ -6,23 +6,23 @@ use crate::Failure;
 use crate::cluster::Schedule;
 use crate::{cluster, host, lvs, san, single, target};
 
-/// What a run amounted to.
+/// The statistics of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     /// The hash over all events.
     pub hash: u64,
-    /// Events.
+    /// The number of events.
     pub events: u64,
-    /// Commands that ended GOOD, refused, failed, without an answer.
+    /// The numbers of commands that completed with GOOD, were refused, failed, and got no response.
     pub ends: [u64; 4],
-    /// Losses of power and kills.
+    /// The number of power losses and kills.
     pub crashes: u64,
-    /// Links that were cut.
+    /// The number of links that were cut.
     pub cuts: u64,
 }
 
 impl Summary {
-    /// Adds another run's; in whichever order, the sum is the same.
+    /// Adds another run's statistics. The sum does not depend on the order.
     pub fn add(&mut self, other: &Summary) {
         self.hash = self.hash.wrapping_add(other.hash);
         self.events += other.events;
@@ -32,7 +32,7 @@ impl Summary {
     }
 }
 
-/// A scenario of one of the worlds.
+/// A scenario of one of the simulations.
 #[derive(Clone, Copy, Debug)]
 pub enum Plan {
     /// A target and its initiators ([`single::World`]).
@@ -46,7 +46,7 @@ pub enum Plan {
 }
 
 impl Plan {
-    /// All scenarios of all worlds.
+    /// Returns all scenarios of all simulations.
     pub fn all() -> impl Iterator<Item = Plan> {
         let targets = single::ALL.iter().map(Plan::Target);
         let clusters = cluster::ALL.iter().map(Plan::Cluster);
@@ -58,7 +58,7 @@ impl Plan {
         Plan::all().find(|p| p.name() == name)
     }
 
-    /// Its name.
+    /// Returns the scenario's name.
     pub fn name(self) -> &'static str {
         match self {
             Plan::Target(s) => s.name,
@@ -68,12 +68,12 @@ impl Plan {
         }
     }
 
-    /// Seeds of it where `seeds` are asked for of all scenarios: fewer of the worlds that take long, so that each has about the
-    /// same time.
+    /// Returns this scenario's number of seeds when `seeds` are requested for all scenarios. Slow scenarios get fewer, so that
+    /// each takes about the same time.
     pub fn share(self, seeds: u64) -> u64 {
         let one_in = match self {
             Plan::Target(_) | Plan::Lvs => 1,
-            // No other world has a replicated device in a cluster.
+            // No other scenario has a replicated device in a cluster.
             Plan::Cluster(s) if s.replica => 1,
             Plan::Cluster(s) if *s.nodes == [16] => 100,
             Plan::Cluster(s) if s.nodes.contains(&16) => 10,
@@ -82,7 +82,7 @@ impl Plan {
         seeds.div_ceil(one_in)
     }
 
-    /// What it is for.
+    /// Returns the scenario's description.
     pub fn about(self) -> &'static str {
         match self {
             Plan::Target(s) => s.about,
@@ -93,21 +93,21 @@ impl Plan {
     }
 }
 
-/// One thing that is done wrong on purpose. A world without that part goes on as ever.
+/// A deliberate bug. It has no effect on a simulation that lacks the affected component.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wrong {
-    /// By the target's glue.
+    /// A bug in the target's glue code.
     Target(target::Mutation),
-    /// By the host's.
+    /// A bug in the host's glue code.
     Host(host::Mutation),
-    /// In a cluster.
+    /// A bug in the cluster.
     Cluster(cluster::Mutation),
-    /// By a director's glue.
+    /// A bug in a director's glue code.
     Lvs(lvs::Mutation),
 }
 
 impl Wrong {
-    /// All of them.
+    /// Returns all mutations.
     pub fn all() -> impl Iterator<Item = Wrong> {
         let target = target::Mutation::ALL.into_iter().map(Wrong::Target);
         let host = host::Mutation::ALL.into_iter().map(Wrong::Host);
@@ -115,7 +115,7 @@ impl Wrong {
         target.chain(host).chain(cluster).chain(lvs::Mutation::ALL.into_iter().map(Wrong::Lvs))
     }
 
-    /// As the command line names it.
+    /// Returns the name used on the command line.
     pub fn name(self) -> String {
         match self {
             Wrong::Target(m) => format!("{m:?}"),
@@ -131,9 +131,9 @@ impl Wrong {
 pub struct Failed {
     /// The seed.
     pub seed: u64,
-    /// What must not be.
+    /// The violated invariant.
     pub failure: Failure,
-    /// What had happened until then.
+    /// The statistics up to the failure.
     pub summary: Summary,
 }
 
@@ -165,12 +165,12 @@ fn world(
     }
 }
 
-/// Runs one seed. A panic of anything in the world is a failure too.
+/// Runs one seed. A panic anywhere in the simulation also counts as a failure.
 pub fn one(plan: Plan, seed: u64, wrong: Option<Wrong>, verbose: bool) -> Result<Summary, Box<Failed>> {
     scheduled(plan, seed, wrong, None, verbose)
 }
 
-/// The same, with other accidents than the seed's. Only clusters have a schedule.
+/// Runs one seed, with `schedule` in place of the seed's faults. Only clusters have a schedule.
 pub fn scheduled(
     plan: Plan,
     seed: u64,

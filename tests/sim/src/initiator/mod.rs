@@ -1,13 +1,14 @@
-//! An initiator that believes nothing: it logs in, sends commands and task management functions, serves R2Ts, and checks
-//! every PDU that it gets against RFC 7143 and against what it asked.
+//! A checking initiator. It logs in, sends commands and task management functions, serves R2Ts, and validates every PDU it
+//! receives against RFC 7143 and against its own requests.
 //!
 //! ```text
 //!   Idle ── connect ──▶ Login ── final response ──▶ Up ── link over ──▶ Idle (what was in flight waits in limbo)
 //!                                                    └── logout ──▶ Leaving ──▶ Idle
 //! ```
 //!
-//! What was in flight when a link ended is *resolved* (it will not be done any more) by the next login of the same
-//! initiator port: that reinstates the session, and the target ends its tasks before it answers (RFC 7143 6.3.5).
+//! Commands that were in flight when a link ended are *resolved* by the next login of the same initiator port, meaning that they
+//! can no longer execute. That login reinstates the session, and the target terminates the old tasks before it responds (RFC 7143
+//! 6.3.5).
 
 mod answers;
 
@@ -26,48 +27,48 @@ use iscsi::serial::Serial;
 use crate::target::TARGET;
 use world::streams::{LinkId, Side, Streams};
 
-/// A command is given up (aborted) after so long.
+/// The time after which a command is aborted.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
-/// A task management function, login or logout that takes longer costs the connection its life.
+/// The connection is dropped if a task management function, login or logout takes longer than this.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How a command ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// With a status.
+    /// The command completed with a status.
     Status {
         /// SAM status.
         status: u8,
         /// Sense data, for CHECK CONDITION.
         sense: Vec<u8>,
-        /// What was read.
+        /// The data that was read.
         data: Vec<u8>,
     },
-    /// Without: aborted, reset, or its session reinstated. It will not be done any more.
+    /// The command has no status because it was aborted or reset, or its session was reinstated. It can no longer execute.
     Resolved,
 }
 
-/// What an initiator tells the world.
+/// An event that an initiator reports to the simulation.
 #[derive(Debug)]
 pub enum Told {
-    /// It is logged in.
+    /// The initiator has logged in.
     Up,
-    /// Its connection is gone; commands may still be under way at the target.
+    /// The connection is gone. Commands may still be in progress at the target.
     Down,
     /// A command ended.
     Ended {
-        /// As given with the command.
+        /// The token that was given with the command.
         token: u64,
-        /// Its unit.
+        /// The command's LUN.
         unit: u32,
-        /// How.
+        /// The result.
         end: End,
     },
     /// A task management function was answered with Function Complete.
     Managed {
-        /// Which.
+        /// The function.
         function: TmfFunction,
-        /// The unit.
+        /// The LUN.
         unit: u32,
     },
 }
@@ -75,15 +76,15 @@ pub enum Told {
 /// A command to send.
 #[derive(Clone, Debug)]
 pub struct Ask {
-    /// Comes back with its end.
+    /// A token that is returned with the result.
     pub token: u64,
-    /// The unit.
+    /// The LUN.
     pub unit: u32,
     /// CDB.
     pub cdb: [u8; 16],
-    /// Bytes to read.
+    /// The number of bytes to read.
     pub read: u32,
-    /// Bytes to write.
+    /// The data to write.
     pub data: Vec<u8>,
 }
 
@@ -101,11 +102,11 @@ struct Managing {
     function: TmfFunction,
     unit: u32,
     reference: Option<u32>,
-    /// Commands before this one are concerned.
+    /// The function affects the commands before this CmdSN.
     before: Serial,
 }
 
-/// What the login agreed on.
+/// The negotiated parameters.
 #[derive(Clone, Copy, Debug)]
 struct Settings {
     header_digest: bool,
@@ -114,9 +115,9 @@ struct Settings {
     immediate: bool,
     first_burst: u32,
     max_burst: u32,
-    /// What the target takes in one PDU.
+    /// The target's MaxRecvDataSegmentLength.
     out_segment: u32,
-    /// What this side takes in one PDU.
+    /// The initiator's MaxRecvDataSegmentLength.
     in_segment: u32,
 }
 
@@ -129,9 +130,9 @@ enum Phase {
     Gone,
 }
 
-/// See the module.
+/// A simulated initiator that validates the target's responses.
 pub struct Initiator {
-    /// Its number.
+    /// The initiator's index.
     pub index: usize,
     random: SeededRandom,
     phase: Phase,
@@ -147,19 +148,19 @@ pub struct Initiator {
     managing: BTreeMap<u32, (Managing, Mono)>,
     limbo: Vec<(u64, u32)>,
     told: Vec<Told>,
-    /// Units that the session sent a command to.
+    /// The LUNs to which the session has sent a command.
     greeted: BTreeSet<u32>,
     leave: bool,
-    /// The epoch of its life, where it is a node of a cluster.
+    /// The epoch of its incarnation, if the initiator is a cluster node.
     epoch: Option<u64>,
-    /// Its life is fenced, or about to be.
+    /// The incarnation is fenced, or about to be.
     fenced: bool,
-    /// It was when the present login began.
+    /// The incarnation was already fenced when the current login began.
     must_fail: bool,
 }
 
 impl Initiator {
-    /// An initiator that connects soon; with an epoch it is a node of a cluster.
+    /// Creates an initiator that connects shortly. With an epoch, it is a cluster node.
     pub fn new(index: usize, epoch: Option<u64>, seed: u64) -> Self {
         let mut random = SeededRandom::new(seed ^ 0x696e_6974 ^ (index as u64) << 40);
         let offer = offer(&mut random);
@@ -187,7 +188,7 @@ impl Initiator {
         }
     }
 
-    /// What it has to tell.
+    /// Takes the pending events.
     pub fn told(&mut self) -> Vec<Told> {
         std::mem::take(&mut self.told)
     }
@@ -197,24 +198,24 @@ impl Initiator {
         matches!(self.phase, Phase::Up { .. })
     }
 
-    /// Whether it logged out for good.
+    /// Whether the initiator has logged out permanently.
     pub fn is_gone(&self) -> bool {
         self.phase == Phase::Gone
     }
 
-    /// Its life, where it is a node of a cluster.
+    /// Returns the initiator's incarnation, if it is a cluster node.
     pub fn life(&self) -> Option<Life> {
         let node = NodeId(self.index as u32);
         let epoch = Epoch(self.epoch?);
         Some(Life { cluster: "sim".into(), node, incarnation: Incarnation(1), epoch })
     }
 
-    /// From now on its logins are refused.
+    /// Expects the initiator's logins to be refused from now on.
     pub fn fence(&mut self) {
         self.fenced = true;
     }
 
-    /// Nothing that it asked for will be done any more.
+    /// Drops the link and resolves all outstanding commands.
     pub fn give_up(&mut self, now: Mono, net: &mut Streams) {
         if self.link().is_some() {
             self.drop_link(now, net);
@@ -222,7 +223,7 @@ impl Initiator {
         self.resolve();
     }
 
-    /// It starts again, in a later life.
+    /// Restarts the initiator as a new incarnation.
     pub fn reborn(&mut self, now: Mono, net: &mut Streams) {
         self.give_up(now, net);
         self.epoch = self.epoch.map(|e| e + 1);
@@ -235,12 +236,12 @@ impl Initiator {
         }
     }
 
-    /// Commands that did not end.
+    /// Returns the number of outstanding commands and task management functions.
     pub fn in_flight(&self) -> usize {
         self.tasks.len() + self.limbo.len() + self.managing.len()
     }
 
-    /// Its link.
+    /// Returns the current link.
     pub fn link(&self) -> Option<LinkId> {
         match self.phase {
             Phase::Login { link, .. } | Phase::Up { link } | Phase::Leaving { link, .. } => Some(link),
@@ -258,7 +259,7 @@ impl Initiator {
         self.settings.header_digest && self.settings.data_digest
     }
 
-    /// Whether the next command to `unit` is the session's first.
+    /// Records a command to `unit`, and returns whether it is the session's first.
     pub fn greets(&mut self, unit: u32) -> bool {
         self.greeted.insert(unit)
     }
@@ -268,7 +269,7 @@ impl Initiator {
         self.leave = true;
     }
 
-    /// When it has something to do by itself.
+    /// Returns when the next timer expires.
     pub fn next_due(&self) -> Mono {
         match self.phase {
             Phase::Idle { at } => at,
@@ -281,7 +282,7 @@ impl Initiator {
         }
     }
 
-    /// Does what is due. Gives the link that it opened, if it did.
+    /// Handles expired timers. Returns the new link if one was opened.
     pub fn tick(&mut self, now: Mono, net: &mut Streams) -> Option<LinkId> {
         match self.phase {
             Phase::Idle { at } if at <= now => {
@@ -314,7 +315,7 @@ impl Initiator {
         None
     }
 
-    /// The link ended.
+    /// Handles the end of the link.
     pub fn link_over(&mut self, now: Mono) {
         let pause = Duration::from_micros(100 + self.random.below(200_000));
         let leaving = matches!(self.phase, Phase::Leaving { .. }) && self.in_flight() == 0;
@@ -334,7 +335,7 @@ impl Initiator {
         self.link_over(now);
     }
 
-    /// Sends what the link takes.
+    /// Sends as many queued bytes as the link accepts.
     pub fn flush(&mut self, now: Mono, net: &mut Streams) {
         if let Some(link) = self.link() {
             let n = net.send(now, link, Side::Caller, &self.out);
@@ -342,13 +343,13 @@ impl Initiator {
         }
     }
 
-    /// Sends a command. Ask [`Initiator::may_send`] before.
+    /// Sends a command. Check [`Initiator::may_send`] first.
     pub fn send(&mut self, now: Mono, net: &mut Streams, ask: Ask) {
         let itt = self.itt();
         let s = self.settings;
         let len = ask.data.len() as u32;
         let immediate = if s.immediate { len.min(s.first_burst).min(s.out_segment) } else { 0 };
-        // With immediate data allowed a part of it is legal, and so is none.
+        // If immediate data is allowed, sending only part of it or none is also legal.
         let immediate = if immediate > 512 && self.random.below(4) == 0 { 512 } else { immediate };
         let unsolicited = if s.initial_r2t { 0 } else { len.min(s.first_burst) - immediate };
         let cmd_sn = self.cmd_sn;
@@ -393,7 +394,7 @@ impl Initiator {
         self.flush(now, net);
     }
 
-    /// Sends a task management function; an ABORT TASK for one of its own commands, by chance.
+    /// Sends a task management function. ABORT TASK targets a random one of the initiator's commands.
     pub fn manage(&mut self, now: Mono, net: &mut Streams, function: TmfFunction, unit: u32) {
         if function == TmfFunction::AbortTask {
             let candidates: Vec<u32> =
@@ -456,7 +457,7 @@ impl Initiator {
         self.next_itt
     }
 
-    /// Puts a PDU behind what is to be sent.
+    /// Appends a PDU to the send queue.
     fn put(&mut self, bhs: &Bhs, data: &[u8]) {
         self.out.extend_from_slice(bhs);
         if self.settings.header_digest {
@@ -547,7 +548,7 @@ impl Initiator {
     }
 }
 
-/// What holds during a login (RFC 7143 13).
+/// Returns the parameters that apply during login (RFC 7143 13).
 fn defaults() -> Settings {
     Settings {
         header_digest: false,

@@ -1,4 +1,4 @@
-//! The clients behind one neighbour table, their connections, and what these may count on (I13).
+//! The clients that share one neighbor table, their connections, and the guarantees for those connections (I13).
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,24 +11,25 @@ use super::director::{Balance, Director, SERVERS, VIP, server};
 use crate::{Failure, fail};
 
 const FLOWS_MAX: usize = 60;
-/// In a calm network every director has heard of a connection after so long.
+/// On a healthy network, every director has learned of a connection after this time.
 const TOLD: Duration = Duration::from_millis(50);
 
 struct Flow {
     tuple: Tuple,
     server: SocketAddr,
     born: Mono,
-    /// A bit for each director that has to know it: by the story, not by what it says.
+    /// One bit for each director that must know the connection, according to the scenario rather than the director's own reports.
     owed_by: u8,
 }
 
 #[derive(Default)]
 pub struct Clients {
-    /// The director that was last heard to announce the address. Nothing else changes it.
+    /// The director whose announcement of the address arrived last. Nothing else changes this entry.
     pub neighbour: Option<usize>,
     flows: Vec<Flow>,
     opened: u32,
-    /// Packets that were forwarded, refused, of a connection that nobody owed, and that reached nobody.
+    /// The numbers of packets that were forwarded, were refused, belonged to a connection that no director had to know, and were
+    /// lost.
     pub ends: [u64; 4],
 }
 
@@ -37,7 +38,7 @@ fn send(director: &mut Director, tuple: Tuple, flags: u8, now: Mono) -> Verdict 
 }
 
 impl Clients {
-    /// The network is calm: what one of the directors in `alive` knows, all of them have to.
+    /// Called on a healthy network: every director in `alive` must know the connections that any of them knows.
     pub fn spread(&mut self, alive: u8, now: Mono) {
         for flow in self.flows.iter_mut().filter(|flow| flow.owed_by != 0 && now > flow.born + TOLD) {
             flow.owed_by |= alive;
@@ -48,7 +49,7 @@ impl Clients {
         self.flows.iter_mut().for_each(|flow| flow.owed_by &= !(1 << at));
     }
 
-    /// Of a director that is master: any packet could come now.
+    /// Checks that a master knows all the connections that it must, because a packet for any of them could arrive now.
     pub fn check(&self, at: usize, director: &mut Director, now: Mono) -> Result<(), Failure> {
         for Flow { tuple, server, .. } in self.flows.iter().filter(|flow| flow.owed_by & 1 << at != 0) {
             let found = director.table.find(tuple, now).map(|found| found.course.destination);
@@ -80,7 +81,7 @@ impl Clients {
         let is_owed = director.is_master() && flow.owed_by & 1 << at != 0;
         let end = match send(director, flow.tuple, flags, now) {
             Verdict::Forward(found) if found.course.destination == flow.server => 0,
-            // Without the address its kernel drops the packet; with it, that resets the connection.
+            // Without the address, the director's kernel drops the packet. With it, the kernel resets the connection.
             Verdict::Pass if !director.is_master() => 3,
             Verdict::Pass if !is_owed => 2,
             other => fail!(
@@ -131,8 +132,8 @@ impl Clients {
 }
 
 impl Balance {
-    /// Whether a client may be refused. Those that hash refuse the clients of a server with weight 0, and ovf all when each
-    /// server has its weight in connections.
+    /// Whether a client may be refused. The hashing schedulers refuse the clients of a server with weight 0, and ovf refuses all
+    /// clients when every server has as many connections as its weight.
     fn is_closed(&self) -> bool {
         match self.scheduler {
             Scheduler::Sh | Scheduler::Dh | Scheduler::Mh => self.weights.contains(&0),

@@ -1,4 +1,4 @@
-//! One run of a director: the table, the sync and the virtual router, glued as the engine glues them.
+//! A running director: the connection table, connection sync and VRRP, connected as the engine connects them.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -26,7 +26,7 @@ pub fn address(node: NodeId) -> SocketAddr {
     Datagrams::address(node, 0)
 }
 
-/// What all directors' files say of the service.
+/// The service's configuration, which is the same on all directors.
 #[derive(Clone, Copy, Debug)]
 pub struct Balance {
     pub scheduler: Scheduler,
@@ -34,12 +34,12 @@ pub struct Balance {
     pub weights: [u32; SERVERS],
 }
 
-/// What goes over the network.
+/// A network message.
 #[derive(Clone, Debug)]
 pub enum Message {
     Advert(Packet),
     Announcement,
-    /// With where it goes.
+    /// A sync message and its destination.
     Sync(SocketAddr, Vec<u8>),
 }
 
@@ -52,7 +52,7 @@ pub struct Director {
     has_announced: bool,
     link_changes: u64,
     pub deadline: Mono,
-    /// For the trace.
+    /// Log lines for the trace.
     pub said: Vec<String>,
 }
 
@@ -107,7 +107,7 @@ impl Director {
         self.deadline = now;
     }
 
-    /// As at SIGTERM.
+    /// Shuts down gracefully, as on SIGTERM.
     pub fn leave(&mut self, now: Mono) {
         self.vrrp.set(&Setup::default(), now);
         self.sync.leave(now);
@@ -127,7 +127,7 @@ impl Director {
         self.deadline = now;
     }
 
-    /// Does what is due, and gives what it sends.
+    /// Handles expired timers and returns the messages to send.
     pub fn turn(&mut self, now: Mono) -> Vec<Message> {
         self.sync.work(&mut self.table, now);
         let told = std::iter::from_fn(|| self.sync.transmit(now));

@@ -1,12 +1,13 @@
-//! Two or three directors that share an address by VRRP and their connections by sync, and clients.
+//! Simulates clients and two or three directors, which share an address through VRRP and synchronize their connections.
 //!
-//! A world is a few stories, each from calm to calm: a master goes and comes back, one director is cut off, or a storm of all that
-//! and of loss. Weights change all the time.
+//! A run consists of a few episodes, each starting and ending with a healthy network: the master fails and returns, one director
+//! is partitioned, or a storm combines these faults with packet loss. Weights change throughout.
 //!
-//! - I12: once the network is whole and quiet, one director has the address, and the clients' neighbour table leads to it. After a
-//!   plain cut that takes a few adverts; after a storm, in which any announcement may be lost, until the next refresh.
-//! - I13: no new connection goes to weight 0. A connection that was established while the network was calm, or lived until it was,
-//!   keeps its server on every master for as long as one director that knew it lives.
+//! - I12: once the network is healthy, exactly one director has the address, and the clients' neighbor table points to it. After
+//!   a plain partition this takes a few adverts. After a storm, in which any announcement may be lost, it takes until the next
+//!   refresh.
+//! - I13: no new connection goes to a server with weight 0. A connection that was established on a healthy network, or survived
+//!   until the network was healthy, keeps its server on every master as long as one director that knew it is alive.
 
 mod clients;
 mod director;
@@ -28,13 +29,13 @@ use crate::{Failure, fail};
 
 /// The scenario's name.
 pub const NAME: &str = "lvs";
-/// What it is for.
+/// The scenario's description.
 pub const ABOUT: &str = "directors with VRRP and sync: crashes, cuts, loss, and weights that change";
 
 const CLIENTS: NodeId = NodeId(9);
 const STORIES: usize = 4;
 const REFRESH_MS: u32 = 5000;
-/// After so long without an accident, sync has mended all.
+/// After this long without a fault, connection sync has caught up.
 const CALM_MS: u64 = 2000;
 
 fn ms(count: u64) -> Duration {
@@ -50,7 +51,7 @@ enum Event {
     Client,
 }
 
-/// A director's machine.
+/// A director's host.
 struct Place {
     instance: Instance,
     director: Option<Director>,
@@ -58,7 +59,7 @@ struct Place {
     is_leaving: bool,
 }
 
-/// See the module.
+/// A simulation of directors and their clients.
 pub struct Directors {
     random: SeededRandom,
     time: Timeline<Event>,
@@ -68,7 +69,7 @@ pub struct Directors {
     places: Vec<Place>,
     balance: Balance,
     clients: Clients,
-    /// From then on, the network counts as calm.
+    /// The time from which the network counts as healthy.
     calm_at: Mono,
     summary: Summary,
 }
@@ -98,7 +99,7 @@ fn instances(random: &mut SeededRandom) -> Vec<Instance> {
 }
 
 impl Directors {
-    /// The world of a seed.
+    /// Creates the simulation for a seed.
     pub fn new(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Directors {
         let mut random = SeededRandom::new(seed);
         let place = |instance| Place { instance, director: None, is_plugged: true, is_leaving: false };
@@ -119,7 +120,7 @@ impl Directors {
         }
     }
 
-    /// Runs it to its end.
+    /// Runs the simulation to its end.
     pub fn run(mut self) -> Result<Summary, (Failure, Summary)> {
         let ended = self.stories();
         let (hash, events, ends) = (self.trace.hash(), self.trace.events(), self.clients.ends);
@@ -141,7 +142,7 @@ impl Directors {
         Ok(())
     }
 
-    /// The master goes, and comes back before or after another has taken over.
+    /// The master fails, and returns before or after another director has taken over.
     fn failover(&mut self) -> Result<(), Failure> {
         let Some(at) = self.clients.neighbour else { fail!("I12: nobody has announced the address") };
         let how = self.random.below(3);
@@ -156,7 +157,7 @@ impl Directors {
         self.settle(CALM_MS + 1000)
     }
 
-    /// One is cut off from the other directors, and perhaps from the clients, without its cable telling.
+    /// Cuts one director off from the others, and possibly from the clients, while its link stays up.
     fn partition(&mut self) -> Result<(), Failure> {
         let (at, now) = (self.random.below(self.places.len() as u64) as usize, self.time.now());
         let clients = self.random.one_in(2).then_some(CLIENTS);
@@ -197,7 +198,7 @@ impl Directors {
         self.calm_at = Mono::NEVER;
     }
 
-    /// By a crash, a clean stop, or its cable.
+    /// Takes a director down by a crash, a graceful stop or an unplugged cable.
     fn take_away(&mut self, at: usize, how: u64) {
         let (now, place) = (self.time.now(), &mut self.places[at]);
         let Some(director) = &mut place.director else { return };
@@ -243,7 +244,7 @@ impl Directors {
         Ok(())
     }
 
-    /// All is whole again.
+    /// Ends all faults.
     fn mend(&mut self) -> Result<(), Failure> {
         self.trace.note(self.time.now(), "mend", &[]);
         self.net.restore();
@@ -261,7 +262,7 @@ impl Directors {
         }
     }
 
-    /// Time passes, after which I12 has to hold.
+    /// Lets time pass, and then checks I12.
     fn settle(&mut self, count_ms: u64) -> Result<(), Failure> {
         self.pass(count_ms)?;
         let is_master = |at: &usize| self.places[*at].director.as_ref().is_some_and(Director::is_master);

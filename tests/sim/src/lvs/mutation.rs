@@ -1,22 +1,22 @@
-//! What a director's glue may be made to do wrong: how the simulator is tested.
+//! Deliberate bugs in a director's glue code, which test whether the simulator detects them.
 
-/// One thing that the glue does wrong.
+/// One deliberate bug in the glue code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mutation {
-    /// A master hears no adverts.
+    /// A master ignores adverts.
     DeafMaster,
-    /// The address is announced only when it is taken.
+    /// The address is announced only when it is taken over.
     SilentHeal,
-    /// Weight 0 is taken for 1.
+    /// Weight 0 is treated as 1.
     WeightAtLeastOne,
-    /// What other directors tell is thrown away.
+    /// Sync messages from other directors are dropped.
     DropSync,
-    /// The address is taken without waiting for the connections.
+    /// The address is taken over without waiting for connection sync.
     TakeEarly,
 }
 
 impl Mutation {
-    /// All of them.
+    /// All mutations.
     pub const ALL: [Mutation; 5] = [
         Mutation::DeafMaster,
         Mutation::SilentHeal,

@@ -1,4 +1,4 @@
-//! What goes wrong in a host's world, when it is mended, and which errors it excuses.
+//! The faults of the host simulation, their repair, and the errors that they justify.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,18 +15,18 @@ use crate::host::{Call, Host};
 use crate::{Failure, fail};
 use world::streams::{LinkId, Side};
 
-/// What a portal does with those who knock.
+/// How a portal treats connection attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Door {
-    /// It lets them in.
+    /// The portal accepts connections.
     Open,
-    /// It refuses them.
+    /// The portal refuses connections.
     Refuses,
-    /// Nobody answers.
+    /// The portal does not respond.
     Silent,
 }
 
-/// A way to a target.
+/// A path to a target.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Portal {
     pub address: SocketAddr,
@@ -35,7 +35,7 @@ pub(super) struct Portal {
     pub health: Health,
 }
 
-/// What ends an accident.
+/// An event that ends a fault.
 pub(super) enum Ending {
     Go(LinkId),
     Open(usize),
@@ -43,13 +43,13 @@ pub(super) enum Ending {
 }
 
 impl San {
-    /// How long a session may take to be back, once nothing is in its way.
+    /// Returns how long a session may take to recover once its faults have ended.
     fn recovery(&self) -> Duration {
         let t = &self.config.timeouts;
         t.login + 2 * t.retry.1 + Duration::from_secs(5)
     }
 
-    /// Something goes wrong.
+    /// Injects a random fault.
     pub(super) fn accident(&mut self) -> Result<(), Failure> {
         self.next_accident = match self.random.below(6) {
             0 | 1 => self.soon(100, 30_000),
@@ -95,7 +95,7 @@ impl San {
         Ok(())
     }
 
-    /// Short, middling or up to `most`.
+    /// Returns a random duration: short, medium, or up to `most`.
     fn length(&mut self, most: Duration) -> Duration {
         let most = match self.random.below(3) {
             0 => Duration::from_millis(50),
@@ -118,7 +118,7 @@ impl San {
         self.summary.cuts += 1;
         self.trace.note(self.time.now(), "cut", &[link.0]);
         let caller = self.soon(1, 500);
-        // Now and then only one side knows for long: the other one's login meets the session that still lives.
+        // Sometimes only the host notices for a long time, so that its new login finds the old session still alive at the target.
         let most = if self.random.below(2) == 0 { 500 } else { 20_000_000 };
         let callee = self.soon(1, most);
         self.net.cut(link, caller, callee);
@@ -160,7 +160,7 @@ impl San {
         self.portals.iter_mut().filter(|p| p.node == node).for_each(|p| p.health.mend(now));
     }
 
-    /// A portal is gone for `time`.
+    /// Takes a portal down for `time`.
     fn shut(&mut self, portal: usize, time: Duration) {
         if self.portals[portal].door != Door::Open {
             return;
@@ -186,7 +186,7 @@ impl San {
         self.time.after(time, Ending::Open(portal));
     }
 
-    /// All portals of a target are gone for about `time`.
+    /// Takes all portals of a target down for about `time`.
     fn shut_node(&mut self, time: Duration) {
         let node = self.random.below(self.nodes.len() as u64) as usize;
         for portal in 0..self.portals.len() {
@@ -237,7 +237,7 @@ impl San {
         self.time.after(time, Ending::Clear { node, disk, fault });
     }
 
-    /// Another initiator resets something.
+    /// Makes another initiator send a reset.
     fn reset(&mut self) {
         let functions =
             [TmfFunction::LogicalUnitReset, TmfFunction::ClearTaskSet, TmfFunction::TargetWarmReset];
@@ -264,11 +264,11 @@ impl San {
         Ok(())
     }
 
-    /// Mends what has been wrong for long enough.
+    /// Ends a fault whose time is up.
     pub(super) fn end(&mut self, ending: &Ending) {
         match *ending {
             Ending::Go(link) => {
-                // Behind a portal that is silent it stays as it is until that opens.
+                // A link to a silent portal stays frozen until the portal reopens.
                 let portal = self.routes.get(&link).map(|&p| &self.portals[p]);
                 if portal.is_none_or(|p| p.door != Door::Silent) {
                     self.net.go(link);
@@ -289,7 +289,7 @@ impl San {
         }
     }
 
-    /// Nothing goes wrong any more, and nothing stays wrong.
+    /// Ends all faults and injects no more.
     pub(super) fn make_peace(&mut self) -> Result<(), Failure> {
         self.peace = true;
         self.trace.note(self.time.now(), "peace", &[]);
@@ -298,7 +298,7 @@ impl San {
         self.restart()
     }
 
-    /// Starts targets and the host again where that is due.
+    /// Restarts the targets and the host if that is due.
     pub(super) fn restart(&mut self) -> Result<(), Failure> {
         for node in 0..self.nodes.len() {
             if self.nodes[node].restart(self.time.now(), self.peace, &mut self.trace)? {
@@ -308,7 +308,7 @@ impl San {
         if self.host.is_some() || self.host_rests > self.time.now() {
             return Ok(());
         }
-        // A host takes longer to start than what its old self left at the target: nobody could tell the two apart.
+        // Delay the restart until the previous host's tasks have finished, because the target could not tell the two hosts apart.
         let busy = self.nodes.iter_mut().filter_map(|n| n.target()).any(|t| t.tasks() > 0);
         if busy {
             self.host_rests = self.time.now() + Duration::from_millis(20);
@@ -323,7 +323,7 @@ impl San {
         Ok(())
     }
 
-    /// Whoever calls a portal is let in, refused, or not heard.
+    /// Accepts, refuses or ignores the host's connection attempts.
     pub(super) fn answer_calls(&mut self) {
         let calls: Vec<Call> = self.host.as_mut().map(|h| h.due_calls(self.time.now())).unwrap_or_default();
         for call in calls {
@@ -345,7 +345,7 @@ impl San {
         }
     }
 
-    /// Since when a target has been lost on all ways; none where it may serve on one.
+    /// Returns how long all paths to a target have been down, or `None` if one may be working.
     fn lost_for(&self, node: usize) -> Option<Duration> {
         let recovery = self.recovery();
         let ways = self.portals.iter().filter(|p| p.node == node);
@@ -355,8 +355,8 @@ impl San {
         lost.min().flatten()
     }
 
-    /// Where the host gives a target's disks up, it forgets what it would have written again. It may do so after the
-    /// replacement time only.
+    /// When the host abandons a target's disks, it forgets the writes that it would have replayed. It may do so only after the
+    /// replacement timeout.
     pub(super) fn forget(&mut self) {
         if !self.host.as_mut().is_some_and(Host::has_lost_paths) {
             return;
@@ -369,9 +369,9 @@ impl San {
         }
     }
 
-    /// An error is right only where no way to the unit has been there for the replacement time.
+    /// Checks an error, which is valid only if all paths to the LUN have been down for the replacement timeout.
     pub(super) fn judge_error(&self, unit: usize, token: u64, kind: IoErrorKind) -> Result<(), Failure> {
-        // What a disk fails is an error, and what its flush fails may be one later.
+        // A failing disk causes errors, and a failed flush may cause one later.
         if self.failing[unit] {
             return Ok(());
         }
@@ -385,7 +385,7 @@ impl San {
         Ok(())
     }
 
-    /// After the replacement time without any way, requests end promptly.
+    /// Checks that requests complete promptly once all paths have been down for the replacement timeout.
     pub(super) fn check_promptness(&mut self) -> Result<(), Failure> {
         let t = &self.config.timeouts;
         let patience = t.replacement + t.ping_interval + t.ping + PROMPT;

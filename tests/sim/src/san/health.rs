@@ -1,30 +1,30 @@
-//! How long a way has not been able to serve: what errors are judged by.
+//! Tracks how long a path has been down, which determines whether an error is justified.
 //!
-//! A way that was hurt needs some time in peace before its session is surely back; hurt again before that, it counts as
-//! lost since the first time.
+//! After a fault, a path needs some fault-free time before its session is certain to be back. If another fault occurs before
+//! then, the path counts as down since the first one.
 
 use std::time::Duration;
 
 use base::Mono;
 
-/// See the module.
+/// The fault history of one path.
 #[derive(Clone, Copy, Debug)]
 pub struct Health {
-    /// When it was hurt first, without having recovered since.
+    /// The time of the first fault since the path last recovered.
     lost: Option<Mono>,
-    /// Since when nothing has been wrong with it; `NEVER` while something is.
+    /// Since when the path has had no fault, or `NEVER` while it has one.
     whole: Mono,
-    /// What is wrong with it at the moment.
+    /// The number of active faults.
     wrongs: u32,
 }
 
 impl Health {
-    /// A way that begins to come up.
+    /// Creates the history of a path that is just coming up.
     pub fn new(now: Mono) -> Self {
         Health { lost: Some(now), whole: now, wrongs: 0 }
     }
 
-    /// Something goes wrong with it, until [`Health::mend`].
+    /// Records a fault, which lasts until [`Health::mend`].
     pub fn hurt(&mut self, now: Mono, recovery: Duration) {
         if self.lost_since(now, recovery).is_none() {
             self.lost = Some(now);
@@ -33,7 +33,7 @@ impl Health {
         self.whole = Mono::NEVER;
     }
 
-    /// One thing less is wrong with it.
+    /// Records the end of one fault.
     pub fn mend(&mut self, now: Mono) {
         self.wrongs = self.wrongs.saturating_sub(1);
         if self.wrongs == 0 {
@@ -41,7 +41,7 @@ impl Health {
         }
     }
 
-    /// Since when it has been lost, where it may still be; a way that has been whole for `recovery` is back.
+    /// Returns since when the path has been down, if it may still be. A path without faults for `recovery` counts as up.
     pub fn lost_since(&self, now: Mono, recovery: Duration) -> Option<Mono> {
         self.lost.filter(|_| self.whole == Mono::NEVER || now.since(self.whole) < recovery)
     }

@@ -1,4 +1,4 @@
-//! What the host's users ask: bursts of requests on each unit, then a pause.
+//! The host's workload: bursts of requests on each LUN, separated by pauses.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -9,18 +9,18 @@ use block::Op;
 
 use super::{BLOCK, BLOCKS, San, designator};
 
-/// Largest transfer, blocks.
+/// The largest transfer, in blocks.
 const TRANSFER_MAX: u64 = 40;
 
-/// The user of a unit.
+/// The workload of one LUN.
 pub(super) struct Load {
-    /// When it asks again; `NEVER`: when something has ended.
+    /// The time of the next request. `NEVER` means after the next completion.
     pub next: Mono,
-    /// Requests until the next pause.
+    /// The number of requests until the next pause.
     left: u64,
-    /// Requests at a time.
+    /// The queue depth.
     depth: usize,
-    /// It writes where a write is under way; file systems do not.
+    /// Whether writes may overlap writes in flight, which file systems avoid.
     overlaps: bool,
 }
 
@@ -36,7 +36,7 @@ impl Load {
 }
 
 impl San {
-    /// Lets all users ask what they want now.
+    /// Issues all requests that are due.
     pub(super) fn load(&mut self) {
         for unit in 0..self.loads.len() {
             if self.loads[unit].next <= self.time.now() {
@@ -45,7 +45,7 @@ impl San {
         }
     }
 
-    /// Something ended: there may be room for more. After an error a user takes its time.
+    /// Schedules the next request after a completion. After an error, the workload backs off.
     pub(super) fn wake(&mut self, unit: usize, failed: bool) {
         let next = if failed { self.soon(10_000, 1_000_000) } else { self.soon(1, 200) };
         let load = &mut self.loads[unit];
@@ -54,7 +54,7 @@ impl San {
         }
     }
 
-    /// One request of a unit's user; returns when it asks again.
+    /// Issues one request on a LUN, and returns the time of the next.
     fn ask(&mut self, unit: usize) -> Mono {
         let name = designator(unit);
         if !self.host.as_ref().is_some_and(|h| h.disks().any(|d| d == name)) {
@@ -71,7 +71,7 @@ impl San {
         self.soon(5, 400)
     }
 
-    /// The end of a burst. The next one has a good chance of an accident.
+    /// Ends a burst. The next burst has a high chance of a fault.
     fn pause(&mut self, unit: usize) -> Mono {
         self.loads[unit].left = 10 + self.random.below(50);
         let most = [5_000, 300_000, 8_000_000][self.random.below(3) as usize];

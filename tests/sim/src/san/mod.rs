@@ -1,13 +1,13 @@
-//! The world of a host: real initiator sessions and disks, with block requests on top, against real targets.
+//! The host simulation: block requests on real initiator sessions and disks, against real targets.
 //!
 //! ```text
 //!   users ─▶ Host: Disk ─ Sessions ─▶ portals ─ Net ─▶ Node: Target ─ FaultDevices
 //!     └─ judged by Requests (data, buffers, exactly once) and Health (may this be an error?)
 //! ```
 //!
-//! Load comes in bursts, accidents within them; a virtual minute in which nothing happens costs nothing. Then everything is
-//! mended: all paths have to come back, everything that was asked has to end, all blocks are read, flushed and compared with
-//! the media, the host logs out, and neither side may hold anything any more.
+//! The load comes in bursts and faults occur within them, because idle virtual time costs nothing. Then all faults end. All paths
+//! must come back and all requests must complete. All blocks are read, flushed and compared with stable storage. Finally the host
+//! logs out, and neither side may hold any resources.
 
 mod accidents;
 mod health;
@@ -42,19 +42,19 @@ use requests::{BLOCK, Requests};
 use world::streams::{Arrival, LinkId, Side, StreamConfig, Streams};
 use world::{Timeline, Trace};
 
-/// Blocks of a unit that are used: few, so that everything meets.
+/// The number of blocks used per LUN. It is small so that requests collide.
 const BLOCKS: u64 = 96;
-/// Virtual time that peace may take.
+/// The virtual time allowed for recovery after the faults have ended.
 const PEACE_MAX: Duration = Duration::from_secs(600);
-/// Buffers that the host may have out.
+/// The maximum number of buffer bytes that the host may have in use.
 const BUFFERS_MAX: usize = 64 << 20;
-/// After the replacement time an error may take so much longer.
+/// How long after the replacement timeout an error may be reported.
 const PROMPT: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// A simulation of one host and its targets.
 pub struct San {
     scenario: Scenario,
-    /// The clock, and the ends of accidents.
+    /// The clock, and the scheduled ends of faults.
     time: Timeline<Ending>,
     random: SeededRandom,
     seed: u64,
@@ -62,29 +62,29 @@ pub struct San {
     net: Streams,
     nodes: Vec<Node>,
     portals: Vec<Portal>,
-    /// By link: its portal.
+    /// The portal of each link.
     routes: BTreeMap<LinkId, usize>,
     config: HostConfig,
     host: Option<Host>,
-    /// When the host starts again, where it is dead.
+    /// When the host restarts, if it is down.
     host_rests: Mono,
     host_starts: u64,
-    /// Another initiator, of the first target; it only resets.
+    /// A second initiator of the first target, which only sends resets.
     other: Option<Initiator>,
     requests: Requests,
     loads: Vec<Load>,
     asked: u64,
     next_accident: Mono,
-    /// By target: since when no portal has let anybody in.
+    /// For each target, since when none of its portals has accepted connections.
     dark: Vec<Option<Mono>>,
-    /// By unit: its disk has failed something.
+    /// For each LUN, whether errors have been injected into its disk.
     failing: Vec<bool>,
     peace: bool,
     summary: Summary,
 }
 
 impl San {
-    /// A world from a seed.
+    /// Creates the simulation for a seed.
     pub fn new(
         scenario: &Scenario,
         seed: u64,
@@ -202,14 +202,14 @@ impl San {
         Ok(())
     }
 
-    /// In words, for a failure.
+    /// Describes the state for a failure message.
     fn state(&self) -> String {
         let paths: Vec<String> =
             self.host.iter().flat_map(|h| h.disks().map(|d| format!("{d}: {:?}", h.paths(d)))).collect();
         format!("{} requests open, {paths:?}, {:?}", self.requests.open(), self.portals)
     }
 
-    /// Every disk has all of its paths, and each serves.
+    /// Whether every disk has all its paths, and all are usable.
     fn all_usable(&mut self) -> bool {
         let Some(host) = &self.host else { return false };
         (0..self.scenario.nodes * self.scenario.units).all(|unit| {
@@ -222,7 +222,7 @@ impl San {
         self.time.now() + Duration::from_micros(least_us + self.random.below(most_us - least_us))
     }
 
-    /// Goes to the next point in time where something happens, and lets it.
+    /// Advances to the next point in time at which something happens, and processes it.
     fn step(&mut self) -> Result<(), Failure> {
         let mut next = self.net.next_due();
         let mut or = |t: Mono| next = next.min(t);
@@ -235,7 +235,7 @@ impl San {
             or(self.time.next_due());
             or(self.next_accident);
         }
-        // Time always moves, so that nothing that is due again at once holds it.
+        // Always advance the time, so that a timer that is immediately due again cannot stall it.
         let now = self.time.now();
         self.time.go(next.max(now + Duration::from_nanos(1)).min(now + Duration::from_secs(1)));
         self.pump()?;
@@ -308,7 +308,7 @@ impl San {
         Ok(())
     }
 
-    /// Ended requests are judged.
+    /// Checks the completed requests.
     fn hear(&mut self) -> Result<(), Failure> {
         self.forget();
         let finished = self.host.as_mut().map(Host::finished).unwrap_or_default();
@@ -331,7 +331,7 @@ impl San {
     }
 }
 
-/// The name under which a host knows a unit, as udev's scsi_id writes it.
+/// Returns the name under which a host knows a LUN, as udev's scsi_id writes it.
 fn designator(unit: usize) -> String {
     format!("36{unit:031x}")
 }

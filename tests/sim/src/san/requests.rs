@@ -1,12 +1,12 @@
-//! What a host's users asked of its disks, what they were answered, and whether that may be.
+//! Records the requests of a host's clients and checks their results.
 //!
-//! The users live as long as the host, not as the target: where the target loses its power, what it had acknowledged and
-//! not flushed is still theirs to read, since the host writes it again. So [`Oracle::crashed`] is never called; a loss of
-//! power only has the medium compared with what flushes covered.
+//! The clients live as long as the host, not the target. If the target loses power, acknowledged but unflushed writes must remain
+//! readable, because the host replays them. [`Oracle::crashed`] is therefore never called, and a power loss only triggers a
+//! comparison of stable storage with what flushes have covered.
 //!
-//! There is one way for acknowledged writes to go before a crash of their user: the host may not write them again, since
-//! others write too, or since it gave the unit up. Then reads may find older data, and the next flush must not succeed unless
-//! everything is there all the same. [`Memory`] judges reads by the one and flushes by the other.
+//! Acknowledged writes can be lost without a client crash in only one way: the host cannot replay them, because other hosts also
+//! write or because it has abandoned the LUN. Reads may then return older data, and the next flush must fail unless all the data
+//! is there after all. [`Memory`] checks reads by the first rule and flushes by the second.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,7 +18,7 @@ use world::disk::{FaultDevice, FlushToken, Oracle, ReadToken, WriteToken};
 
 use crate::{Failure, fail};
 
-/// Bytes of a logical block.
+/// The logical block size in bytes.
 pub const BLOCK: u64 = 512;
 
 enum Work {
@@ -34,31 +34,31 @@ struct Open {
     work: Work,
     op: Op,
     range: (u64, u64),
-    /// Where its buffers lie, and their lengths: they have to come back.
+    /// The addresses and lengths of the request's buffers, which must be returned.
     bufs: Vec<(usize, usize)>,
 }
 
-/// What a unit may hold.
+/// The possible contents of a LUN.
 struct Memory {
-    /// What reads are judged by.
+    /// The oracle for reads.
     known: Oracle,
     loss: Option<Loss>,
-    /// Flushes that were asked before this request may say that the medium failed.
+    /// Flushes issued before this request number may report a medium error.
     tells: u64,
 }
 
-/// Acknowledged writes that may have been lost, until a flush has spoken.
+/// Acknowledged writes that may have been lost, tracked until a flush settles the question.
 struct Loss {
-    /// What would hold if they were not.
+    /// The oracle that applies if nothing was lost.
     oracle: Oracle,
-    /// The first request that was asked after it.
+    /// The first request issued after the possible loss.
     since: u64,
-    /// The last request that had been asked when a flush failed: those after it need not fail as well.
+    /// The last request issued before a flush failed. Later flushes need not fail as well.
     told: u64,
 }
 
 impl Memory {
-    /// Does the same to both.
+    /// Applies an operation to both oracles.
     fn both<T>(&mut self, mut what: impl FnMut(&mut Oracle) -> T) -> T {
         if let Some(loss) = &mut self.loss {
             what(&mut loss.oracle);
@@ -67,28 +67,28 @@ impl Memory {
     }
 }
 
-/// How many requests ended well, and how many with an error.
+/// The numbers of successful and failed requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ends {
-    /// Well.
+    /// The number of successful requests.
     pub good: u64,
-    /// With an error.
+    /// The number of failed requests.
     pub failed: u64,
 }
 
-/// See the module.
+/// The outstanding requests and the model of each LUN.
 pub struct Requests {
     units: Vec<Memory>,
     open: BTreeMap<u64, Open>,
     next: u64,
-    /// Others write too, so that the host writes nothing again.
+    /// Other hosts also write, so this host never replays writes.
     shared: bool,
-    /// What they came to.
+    /// The counts of completed requests.
     pub ends: Ends,
 }
 
 impl Requests {
-    /// For so many units.
+    /// Creates a model of `units` LUNs.
     pub fn new(units: usize, shared: bool) -> Self {
         Requests {
             units: (0..units)
@@ -151,7 +151,7 @@ impl Requests {
         self.ask(now, unit, Work::Write(token), request)
     }
 
-    /// A discard, or zeroes.
+    /// A discard or a write of zeroes.
     pub fn zero(&mut self, now: Mono, unit: usize, blocks: Range<u64>, op: Op) -> (u64, Request) {
         let token = self.units[unit].both(|o| o.zero(blocks.clone()));
         let work = if op == Op::Discard { Work::Discard(token) } else { Work::Write(token) };
@@ -165,8 +165,7 @@ impl Requests {
         self.ask(now, unit, Work::Flush(token), Request::flush())
     }
 
-    /// A request came back.
-    /// Returns its unit, and whether it is a flush that had losses to tell of.
+    /// Checks a completed request. Returns its LUN, and whether it is a flush that had a loss to report.
     pub fn ended(&mut self, token: u64, request: &Request) -> Result<(usize, bool), Failure> {
         let Some(open) = self.open.remove(&token) else { fail!("request {token} ended twice") };
         let Open { unit, work, .. } = open;
@@ -205,7 +204,7 @@ impl Requests {
                     Some(loss) if !ok => loss.told = loss.told.min(self.next),
                     Some(loss) if token > loss.told => memory.loss = None,
                     Some(loss) if token >= loss.since => {
-                        // It did not fail, so nothing was lost.
+                        // The flush succeeded, so nothing was lost.
                         memory.known = loss.oracle.clone();
                         memory.loss = None;
                     }
@@ -216,7 +215,7 @@ impl Requests {
         Ok((unit, tells))
     }
 
-    /// What flushes covered has to be on the medium, whatever else the disk holds.
+    /// Checks that all data covered by flushes is on stable storage, whatever else the disk holds.
     pub fn check_medium(&self, unit: usize, blocks: u64, disk: &FaultDevice) -> Result<(), Failure> {
         let mut bytes = vec![0; BLOCK as usize];
         for b in 0..blocks {
@@ -237,7 +236,7 @@ impl Requests {
         Ok(())
     }
 
-    /// What was acknowledged and not flushed may be lost from now on; the next flush has to say so where it is.
+    /// Marks acknowledged but unflushed writes as possibly lost. If they are lost, the next flush must report it.
     pub fn may_be_lost(&mut self, unit: usize) {
         let (memory, next) = (&mut self.units[unit], self.next + 1);
         match &mut memory.loss {
@@ -248,7 +247,7 @@ impl Requests {
         memory.known.doubt();
     }
 
-    /// The host died: what was asked may have happened or not, and nobody remembers what was not flushed.
+    /// Records the host's death. Outstanding requests may or may not have taken effect, and unflushed writes are forgotten.
     pub fn host_died(&mut self) {
         for (_, open) in std::mem::take(&mut self.open) {
             let oracle = &mut self.units[open.unit].known;
@@ -264,31 +263,31 @@ impl Requests {
         }
     }
 
-    /// Requests that did not end.
+    /// Returns the number of outstanding requests.
     pub fn open(&self) -> usize {
         self.open.len()
     }
 
-    /// The same of one unit.
+    /// Returns the number of outstanding requests on one LUN.
     pub fn open_of(&self, unit: usize) -> usize {
         self.open.values().filter(|o| o.unit == unit).count()
     }
 
-    /// Whether `blocks` meet those of a write of the unit that is open.
+    /// Whether `blocks` overlap an outstanding write on the LUN.
     pub fn is_written(&self, unit: usize, blocks: &Range<u64>) -> bool {
         let (from, to) = (blocks.start * BLOCK, blocks.end * BLOCK);
         let meets = |o: &Open| o.range.0 < to && from < o.range.0 + o.range.1;
         self.open.values().any(|o| o.unit == unit && !matches!(o.work, Work::Read(_)) && meets(o))
     }
 
-    /// The request of the unit that has waited longest, and how long.
+    /// Returns the LUN's oldest outstanding request and its age.
     pub fn oldest(&self, unit: usize, now: Mono) -> Option<(u64, Duration)> {
         let mine = self.open.iter().filter(|(_, o)| o.unit == unit);
         mine.map(|(&t, o)| (t, now.since(o.asked))).max_by_key(|o| o.1)
     }
 }
 
-/// Whether an error says honestly that there was no way to the unit in time.
+/// Whether an error kind correctly reports that no path to the LUN was available in time.
 pub fn is_absence(kind: IoErrorKind) -> bool {
     matches!(kind, IoErrorKind::Gone | IoErrorKind::TimedOut | IoErrorKind::Other)
 }
@@ -297,7 +296,7 @@ fn places(request: &Request) -> Vec<(usize, usize)> {
     request.bufs.iter().map(|b| (b.as_ptr() as usize, b.len())).collect()
 }
 
-/// `blocks` in about so many parts.
+/// Splits `blocks` into about `pieces` parts.
 fn cut(blocks: &Range<u64>, pieces: u64) -> impl Iterator<Item = Range<u64>> + use<> {
     let step = (blocks.end - blocks.start).div_ceil(pieces).max(1);
     let end = blocks.end;

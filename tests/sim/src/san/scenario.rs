@@ -1,52 +1,52 @@
-//! What a host's world is like: how many ways, and which accidents.
+//! The scenarios of the host simulation: the number of paths and the kinds of faults.
 
 use std::time::Duration;
 
-/// Something that goes wrong.
+/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Accident {
-    /// A connection breaks, at any byte; the target may hear of it much later.
+    /// A connection breaks at any byte. The target may notice much later.
     Cut,
-    /// A connection carries nothing any more, one way or both, for a while or for ever.
+    /// A connection stops delivering in one or both directions, temporarily or permanently.
     Freeze,
-    /// A portal is gone for a while: it refuses, or swallows everything. Another one stays.
+    /// A portal refuses or drops all traffic for a while. Another portal stays up.
     Portal,
-    /// All portals are gone, for less than the replacement time.
+    /// All portals are down for less than the replacement timeout.
     Blackout,
-    /// All portals are gone, for longer than the replacement time.
+    /// All portals are down for longer than the replacement timeout.
     LongBlackout,
-    /// A target is killed and started again; its disks go on.
+    /// A target is killed and restarted while its disks stay up.
     Kill,
-    /// A target and its disks lose their power.
+    /// A target and its disks lose power.
     Power,
-    /// A disk answers nothing for a while.
+    /// A disk completes no requests for a while.
     Stall,
     /// A disk fails some reads, writes or flushes.
     Fail,
-    /// Another initiator resets a unit or the target.
+    /// Another initiator resets a LUN or the target.
     Reset,
     /// The host is killed and started again.
     HostDeath,
 }
 
-/// What is switched on.
+/// The topology and faults of a host simulation.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
-    /// For the command line.
+    /// The name used on the command line.
     pub name: &'static str,
-    /// What it is for.
+    /// A one-line description.
     pub about: &'static str,
-    /// Targets.
+    /// The number of targets.
     pub nodes: usize,
-    /// Portals of each: the host has a session with every one.
+    /// The number of portals per target. The host has a session with each.
     pub portals: usize,
-    /// Logical units of each target, each on a disk of its own.
+    /// The number of LUNs per target, each on its own disk.
     pub units: usize,
-    /// Requests, over all units.
+    /// The total number of requests over all LUNs.
     pub requests: u64,
     /// `node.session.timeo.replacement_timeout`.
     pub replacement: Duration,
-    /// What goes wrong, each as likely as the others.
+    /// The faults to choose from, with equal probability.
     pub accidents: &'static [Accident],
 }
 
@@ -101,8 +101,8 @@ pub const ALL: &[Scenario] = &[
         accidents: &[LongBlackout, Blackout, Cut, Power],
         ..CALM
     },
-    // Without losses of power: where a disk refuses what is written again after one, older data are right, and the judge does
-    // not know it.
+    // No power losses here: if a disk fails a write that is replayed after one, older data is correct, but the checker does not
+    // know that.
     Scenario {
         name: "host-disk",
         about: "a host whose units fail and stall",

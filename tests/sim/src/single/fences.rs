@@ -1,25 +1,25 @@
-//! Initiators as nodes of a cluster that are fenced in the middle of what they do: the target refuses their life, and what
-//! they had asked for is over once it says that it is done.
+//! Fences initiators that are cluster nodes while they have commands in flight. The target refuses their incarnation, and their
+//! commands must have finished when it confirms the fence.
 
 use base::{Entropy, Mono};
 
 use super::World;
 use crate::Failure;
 
-/// How far the fence of an initiator is.
+/// The progress of fencing an initiator.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// It is not fenced.
+    /// The initiator is not fenced.
     #[default]
     None,
     /// The target was asked and has not confirmed it.
     Asked,
-    /// It is fenced, and tries again in the same life until then.
+    /// The initiator is fenced, and keeps retrying as the same incarnation until `reborn`.
     Over { reborn: Mono },
 }
 
 impl World {
-    /// When a fenced initiator comes back in another life.
+    /// Returns when the next fenced initiator comes back as a new incarnation.
     pub(super) fn next_birth(&self) -> Mono {
         let births = self.fences.iter().filter_map(|f| match f {
             Stage::Over { reborn } => Some(*reborn),
@@ -28,7 +28,7 @@ impl World {
         births.min().unwrap_or(Mono::NEVER)
     }
 
-    /// Fences somebody who has a life.
+    /// Fences a random initiator that is a cluster node.
     pub(super) fn fence_some(&mut self) {
         let i = 1 + self.random.below(self.initiators.len() as u64 - 1) as usize;
         if self.fences[i] == Stage::None {
@@ -38,7 +38,7 @@ impl World {
         }
     }
 
-    /// Asks the target again for what it has not confirmed, and lets the fenced go and come back.
+    /// Repeats unconfirmed fence requests, disconnects fenced initiators, and restarts them when that is due.
     pub(super) fn go_on_fencing(&mut self) -> Result<(), Failure> {
         for i in 0..self.fences.len() {
             match self.fences[i] {
@@ -48,7 +48,7 @@ impl World {
                     if self.node.target().is_some_and(|t| t.fence(&life)) {
                         self.trace.note(self.time.now(), "fenced", &[i as u64]);
                         self.fences[i] = Stage::Over { reborn: self.soon(100, 40_000) };
-                        // From here on nothing that it had asked for may happen any more.
+                        // From here on, none of the initiator's commands may take effect.
                         self.initiators[i].give_up(self.time.now(), &mut self.net);
                         self.hear(i)?;
                     }

@@ -1,7 +1,7 @@
-//! A world: the clock, the nodes, the load and the accidents. One step handles one point in time.
+//! The simulation of one target and its initiators: clock, nodes, load and faults. One step handles one point in time.
 //!
-//! The time of load is followed by a time of peace: faults are cleared, nothing breaks any more, and everything that was
-//! asked has to end. Then all blocks are read, everybody logs out, and the target has to hold nothing any more.
+//! After the load phase, all faults are cleared and every outstanding command must complete. Then all blocks are read, all
+//! initiators log out, and the target must hold no resources.
 
 mod fences;
 mod scenario;
@@ -26,41 +26,41 @@ use crate::{Failure, fail};
 use world::streams::{Arrival, Side, StreamConfig, Streams};
 use world::{Timeline, Trace};
 
-/// Blocks of a unit that are used: few, so that everything meets.
+/// The number of blocks used per LUN. It is small so that commands collide.
 const BLOCKS: u64 = 96;
-/// Largest transfer, blocks.
+/// The largest transfer, in blocks.
 const TRANSFER_MAX: u64 = 40;
-/// Virtual time that peace may take.
+/// The virtual time allowed for recovery after the faults have ended.
 const PEACE_MAX: Duration = Duration::from_secs(600);
 
-/// How far an initiator is with a unit.
+/// An initiator's progress in clearing a LUN's unit attentions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Greeting {
-    /// Not logged in, or nothing asked yet.
+    /// The initiator is not logged in, or has sent nothing yet.
     No,
-    /// The first TEST UNIT READY is under way: it must meet a unit attention.
+    /// The first TEST UNIT READY is in flight, and must report a unit attention.
     First,
-    /// Another one is under way.
+    /// A later TEST UNIT READY is in flight.
     Again,
-    /// It may be used.
+    /// The LUN is ready for use.
     Done,
 }
 
-/// See the module.
+/// A simulation of one target and its initiators.
 pub struct World {
     scenario: Scenario,
-    /// The clock, and when faults of disks end.
+    /// The clock, and the scheduled ends of disk faults.
     time: Timeline<(usize, FaultId)>,
     random: SeededRandom,
     trace: Trace,
     net: Streams,
     node: Node,
     initiators: Vec<Initiator>,
-    /// By initiator and unit.
+    /// Indexed by initiator and LUN.
     greetings: Vec<Vec<Greeting>>,
     next_load: Vec<Mono>,
     next_accident: Mono,
-    /// By initiator.
+    /// Indexed by initiator.
     fences: Vec<fences::Stage>,
     judge: Judge,
     peace: bool,
@@ -68,7 +68,7 @@ pub struct World {
 }
 
 impl World {
-    /// A world from a seed.
+    /// Creates the simulation for a seed.
     pub fn new(
         scenario: &Scenario,
         seed: u64,
@@ -79,7 +79,8 @@ impl World {
         let disk = |i: usize| {
             let mut config = FaultConfig::harsh(BLOCKS * BLOCK, BLOCK as u32, seed ^ (i as u64) << 32);
             config.timing = Timing::Timed(Latency { slow_one_in: 200, ..Latency::default() });
-            // What the initiators learn late, an evicted page shows early: the oracle could not tell it from a loss.
+            // An evicted page would expose a failed write before the initiators learn of it, which the oracle could not tell from
+            // data loss.
             config.evict_after_flush_error = false;
             FaultDevice::new(config)
         };
@@ -183,7 +184,7 @@ impl World {
         Ok(())
     }
 
-    /// Goes to the next point in time where something happens, and lets it.
+    /// Advances to the next point in time at which something happens, and processes it.
     fn step(&mut self, load: bool) -> Result<(), Failure> {
         let mut next = self.net.next_due();
         let mut or = |t: Mono| next = next.min(t);
@@ -195,7 +196,7 @@ impl World {
             or(self.time.next_due());
             or(self.next_accident);
         }
-        // Time always moves, so that nothing that is due again at once holds it.
+        // Always advance the time, so that a timer that is immediately due again cannot stall it.
         let now = self.time.now();
         self.time.go(next.max(now + Duration::from_nanos(1)).min(now + Duration::from_secs(1)));
         self.pump()?;
@@ -259,13 +260,13 @@ impl World {
             self.trace.note(self.time.now(), "connect", &[i as u64, link.0]);
             match self.node.target() {
                 Some(target) => target.accept(self.time.now(), link, &mut self.net),
-                // Nobody listens.
+                // The target is down.
                 None => self.net.cut(link, self.time.now() + Duration::from_micros(50), self.time.now()),
             }
         }
     }
 
-    /// What an initiator tells is judged.
+    /// Checks an initiator's events.
     fn hear(&mut self, i: usize) -> Result<(), Failure> {
         for told in self.initiators[i].told() {
             match told {
@@ -302,7 +303,7 @@ impl World {
     fn greeted(&mut self, i: usize, unit: usize, verdict: Verdict) -> Result<(), Failure> {
         let greeting = &mut self.greetings[i][unit];
         match (*greeting, verdict) {
-            // The first command of a nexus hears of a reset or power on (SAM-5 5.14, 29h).
+            // The first command of a nexus reports a reset or power-on (SAM-5 5.14, 29h).
             (Greeting::First, Verdict::Attention(0x29)) => *greeting = Greeting::No,
             (Greeting::First, v @ (Verdict::Ready | Verdict::Attention(_))) => {
                 fail!(
@@ -317,7 +318,7 @@ impl World {
         Ok(())
     }
 
-    /// Before a unit is used, its unit attentions are fetched.
+    /// Clears each LUN's unit attentions before the LUN is used.
     fn greet(&mut self, i: usize) {
         for unit in 0..self.scenario.units {
             if self.greetings[i][unit] == Greeting::No && self.initiators[i].may_send() {
@@ -333,7 +334,7 @@ impl World {
         self.time.now() + Duration::from_micros(least_us + self.random.below(most_us - least_us))
     }
 
-    /// One more command of an initiator, or a task management function.
+    /// Sends an initiator's next command or task management function.
     fn load(&mut self, i: usize) {
         self.next_load[i] = self.soon(5, 800);
         let unit = self.random.below(self.scenario.units as u64) as u32;
@@ -389,7 +390,7 @@ impl World {
         }
     }
 
-    /// Something goes wrong.
+    /// Injects a random fault.
     fn accident(&mut self) -> Result<(), Failure> {
         self.next_accident = self.soon(2_000, 25_000);
         let s = self.scenario;
@@ -404,7 +405,7 @@ impl World {
                 self.fault(Effect::Fail(kind));
             }
             10 => {
-                // A pause long enough for signs of life, timeouts, and everything that waits.
+                // Pause long enough for pings, timeouts and other pending work.
                 let pause = self.soon(10_000, 200_000);
                 self.next_load.fill(pause);
             }
@@ -423,7 +424,8 @@ impl World {
         self.summary.cuts += 1;
         self.trace.note(self.time.now(), "cut", &[link.0]);
         let caller = self.soon(1, 500);
-        // Now and then only one side knows for long: the other one's login meets the session that still lives.
+        // Sometimes only the initiator notices for a long time, so that its new login finds the old session still alive at the
+        // target.
         let most = if self.random.below(2) == 0 { 500 } else { 20_000_000 };
         let callee = self.soon(1, most);
         self.net.cut(link, caller, callee);
@@ -442,7 +444,7 @@ impl World {
         self.time.at(until, (disk, id));
     }
 
-    /// The node dies: with its disks' power, or the target's process alone.
+    /// Crashes the node. With `power` its disks lose power too, and otherwise only the target's process dies.
     fn crash(&mut self, power: bool) -> Result<(), Failure> {
         if !self.node.runs() {
             return Ok(());

@@ -1,37 +1,37 @@
-//! What a simulated world is like: who, how much, and which accidents.
+//! The scenarios of the target simulation: participants, load and faults.
 
 use std::time::Duration;
 
-/// What is switched on.
+/// The features and faults that are enabled in a target simulation.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
-    /// For the command line.
+    /// The name used on the command line.
     pub name: &'static str,
-    /// What it is for.
+    /// A one-line description.
     pub about: &'static str,
-    /// Initiators.
+    /// The number of initiators.
     pub initiators: usize,
-    /// Logical units, each on a disk of its own.
+    /// The number of LUNs, each on its own disk.
     pub units: usize,
-    /// Virtual time of load.
+    /// The duration of the load, in virtual time.
     pub time: Duration,
-    /// Links are cut, by both sides' and by one side's knowledge.
+    /// Links are cut, noticed by both ends or by only one.
     pub cuts: bool,
     /// Bits flip on links with digests.
     pub flips: bool,
-    /// The node loses power: target and disks.
+    /// The target and its disks lose power.
     pub power: bool,
-    /// The target's process is killed; the disks go on.
+    /// The target's process is killed while the disks stay up.
     pub kills: bool,
     /// Disks stall.
     pub stalls: bool,
     /// Disks fail reads, writes and flushes.
     pub errors: bool,
-    /// Persistent reservations on unit 0.
+    /// Initiators use persistent reservations on LUN 0.
     pub reservations: bool,
-    /// Initiators but the first are nodes of a cluster, and are fenced.
+    /// All initiators except the first are cluster nodes, and get fenced.
     pub fences: bool,
-    /// Task management functions.
+    /// Initiators send task management functions.
     pub management: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The short way: every other read finds its blocks in the disk's cache.
+//! The fast path: about half of the reads find their blocks in the disk's cache.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +45,7 @@ impl Units for Near<'_> {
 }
 
 impl Target {
-    /// Looks at what a connection has received. Mutations are on the long way.
+    /// Processes what a connection has received. Mutations apply only to the slow path.
     pub(super) fn look_at(&mut self, id: ConnId) {
         let Target { now, sessions, units, pool, random, entropy, directory, .. } = self;
         let mut near = Near { now: *now, sessions, units, pool, random };

@@ -1,4 +1,4 @@
-//! The answers that a login gets: one target, open to everybody.
+//! The directory that answers logins: one target, open to all initiators.
 
 use std::collections::BTreeMap;
 
@@ -9,12 +9,12 @@ use target_session::{
 
 use super::{TARGET, TargetConfig};
 
-/// The answer to every login.
+/// The target's configuration, sessions and fenced incarnations, as logins see them.
 pub(super) struct SimDirectory {
     pub config: TargetConfig,
     pub sessions: BTreeMap<SessionKey, SessionPlace>,
     pub last_tsih: u16,
-    /// The latest lives that are refused.
+    /// The latest incarnations that are refused.
     pub fenced: Vec<base::Life>,
 }
 

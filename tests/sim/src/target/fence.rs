@@ -1,4 +1,5 @@
-//! The gate, as the daemon has it: lives that are refused, durable before anybody is told, and the end of all that is theirs.
+//! The fencing gate, as in the daemon: it refuses fenced incarnations, persists them before confirming, and terminates their
+//! work.
 
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use target_session::{CloseHow, SessionId};
 use super::{Mutation, Persisting, Target, machine};
 
 impl Target {
-    /// Refuses a life and all before it, and ends what is theirs. True when that is done: asked again until then.
+    /// Refuses an incarnation and all earlier ones, and terminates their sessions and tasks. Call it repeatedly until it returns
+    /// true.
     pub fn fence(&mut self, last: &Life) -> bool {
         let fenced = &mut self.directory.fenced;
         if !fenced.iter().any(|l| last.is_within(l)) {
@@ -16,7 +18,7 @@ impl Target {
             fenced.push(last.clone());
         }
         let text = fenced.iter().map(|l| format!("{l}\n")).collect::<String>().into_bytes();
-        // It lies behind the states of the units.
+        // The fence state is stored after the LUNs' states.
         let place = self.units.len();
         let kept = self.durable[place] == text;
         if !kept && !self.persisting.iter().any(|p| p.bytes == text) {
@@ -44,7 +46,7 @@ impl Target {
     }
 }
 
-/// What was kept of it.
+/// Parses the persisted fence state.
 pub(super) fn restore(kept: &[u8]) -> Vec<Life> {
     String::from_utf8_lossy(kept).lines().filter_map(|line| line.parse().ok()).collect()
 }

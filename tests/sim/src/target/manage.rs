@@ -1,4 +1,4 @@
-//! Task management over all sessions, as jobs that end when the last of their victims is gone.
+//! Task management across all sessions, as jobs that finish when the last affected task is gone.
 
 use scsi::{NexusId, ResetKind, Victims};
 use target_session::{CloseHow, SessionId, TmfFunction, TmfId, TmfResponse};

@@ -1,7 +1,7 @@
-//! A target node: what the daemon's engine is, on a virtual clock. It drives the session machine, runs tasks on channels
-//! of virtual disks, carries task management out and keeps the units' persistent state.
+//! A simulated target node, which plays the role of the daemon's engine on a virtual clock. It drives the session state machine,
+//! runs tasks on channels of virtual disks, executes task management and stores the LUNs' persistent state.
 //!
-//! [`Mutation`]s make it do one thing wrong each: they are how the simulator is tested.
+//! Each [`Mutation`] adds one deliberate bug, to test the simulator itself.
 
 mod at_once;
 mod directory;
@@ -36,7 +36,7 @@ use directory::SimDirectory;
 use world::streams::{LinkId, Side, Streams};
 use world::{FaultDevice, Trace};
 
-/// Calls the machine with the node's context.
+/// Calls the session state machine with the node's context.
 macro_rules! machine {
     ($self:ident, $method:ident $(, $arg:expr)*) => {{
         let mut cx = target_session::Cx {
@@ -50,23 +50,23 @@ macro_rules! machine {
 }
 use machine;
 
-/// The one target's name.
+/// The name of the only target.
 pub const TARGET: &str = "iqn.2026-11.plinth.sim:target";
 /// Its portal group.
 const PORTAL_GROUP: u16 = 1;
 
-/// What a target node is made of.
+/// The configuration of a target node.
 #[derive(Clone, Debug)]
 pub struct TargetConfig {
-    /// What it negotiates.
+    /// The parameters that the target negotiates.
     pub params: Settings,
-    /// Seconds between signs of life; 0: none.
+    /// The NOP-In interval in seconds, or 0 for none.
     pub nop_interval: u32,
-    /// Bytes of a logical block.
+    /// The logical block size in bytes.
     pub block_bytes: u32,
-    /// The number that its first unit has in the names of units, which are unique in the world.
+    /// The number used in the first LUN's name. LUN names are unique across the simulation.
     pub first_unit: usize,
-    /// What it does wrong.
+    /// The deliberate bug, if any.
     pub mutation: Option<Mutation>,
 }
 
@@ -89,7 +89,7 @@ struct Running {
     aborted: bool,
     busy: bool,
     life: Option<base::Life>,
-    /// For the mutations.
+    /// Used only by mutations.
     session: SessionId,
     retry: Option<Command>,
     tried: SessionId,
@@ -101,7 +101,7 @@ struct Conn {
     ended: bool,
     failed: bool,
     armed: Option<RxBatch>,
-    /// Ask for room at the next turn.
+    /// Request receive buffers in the next iteration.
     rearm: bool,
     sending: Option<TxBatch>,
     transmit: bool,
@@ -117,7 +117,7 @@ struct AbortJob {
     after: After,
 }
 
-/// Persistent state on its way to the node's own disk.
+/// Persistent state in flight to the node's own disk.
 struct Persisting {
     at: Mono,
     key: u64,
@@ -134,7 +134,7 @@ impl Complete for Finished {
     }
 }
 
-/// See the module.
+/// A simulated target with its LUNs, sessions and tasks.
 pub struct Target {
     machine: Machine,
     directory: SimDirectory,
@@ -149,9 +149,9 @@ pub struct Target {
     by_id: BTreeMap<TaskId, u64>,
     wakes: Arc<Mutex<Vec<u64>>>,
     persisting: Vec<Persisting>,
-    /// What is on the node's own disk, by unit; then who is fenced.
+    /// The contents of the node's own disk: the state of each LUN, followed by the fenced incarnations.
     durable: Vec<Vec<u8>>,
-    /// Tasks that go on at a time.
+    /// Paused tasks, with the times at which they resume.
     pauses: Vec<(Mono, u64)>,
     jobs: BTreeMap<u64, AbortJob>,
     conns: BTreeMap<LinkId, Conn>,
@@ -164,7 +164,7 @@ pub struct Target {
 }
 
 impl Target {
-    /// A node that starts, with a disk and what its own disk kept for each unit.
+    /// Starts a node, with a disk and the persisted state for each LUN.
     pub fn start(
         now: Mono,
         config: &TargetConfig,
@@ -233,39 +233,39 @@ impl Target {
         })
     }
 
-    /// The node dies here and now; what its own disk kept survives.
+    /// Kills the node, and returns the state that its own disk has persisted.
     pub fn kill(mut self) -> Vec<Vec<u8>> {
         std::mem::take(&mut self.durable)
     }
 
-    /// When something is due without input.
+    /// Returns when the next timer expires.
     pub fn next_due(&self) -> Mono {
         let persisted = self.persisting.iter().map(|p| p.at).min().unwrap_or(Mono::NEVER);
         let pause = self.pauses.iter().map(|p| p.0).min().unwrap_or(Mono::NEVER);
         self.machine.next_deadline().min(persisted).min(pause)
     }
 
-    /// Tasks that are not over.
+    /// Returns the number of unfinished tasks.
     pub fn tasks(&self) -> usize {
         self.tasks.len()
     }
 
-    /// Sessions that the machine has.
+    /// Returns the number of sessions.
     pub fn sessions(&self) -> usize {
         self.machine.sessions().count()
     }
 
-    /// Connections that are open.
+    /// Returns the number of open connections.
     pub fn connections(&self) -> usize {
         self.conns.len()
     }
 
-    /// Bytes of buffers that are out.
+    /// Returns the number of buffer bytes in use.
     pub fn used_bytes(&self) -> usize {
         self.pool.used_bytes()
     }
 
-    /// A new connection.
+    /// Accepts a new connection.
     pub fn accept(&mut self, now: Mono, link: LinkId, net: &mut Streams) {
         self.now = now;
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
@@ -289,14 +289,14 @@ impl Target {
         }
     }
 
-    /// Bytes came.
+    /// Queues received bytes.
     pub fn receive(&mut self, link: LinkId, bytes: &[u8]) {
         if let Some(c) = self.conns.get_mut(&link) {
             c.inbox.extend(bytes);
         }
     }
 
-    /// The link is over, in an orderly way or not.
+    /// Marks the link as closed, either gracefully or by a failure.
     pub fn ended(&mut self, link: LinkId, failed: bool) {
         if let Some(c) = self.conns.get_mut(&link) {
             c.ended = true;
@@ -304,7 +304,7 @@ impl Target {
         }
     }
 
-    /// Does everything that can be done now.
+    /// Runs until no more progress is possible at this time.
     pub fn pump(&mut self, now: Mono, net: &mut Streams, trace: &mut Trace) -> Result<(), crate::Failure> {
         self.now = now;
         if self.machine.next_deadline() <= now {
@@ -415,7 +415,7 @@ impl Target {
                     }
                 }
             }
-            // There is one machine: no session lives elsewhere.
+            // There is only one state machine, so no session can be on another.
             Action::Handover { conn, .. } => machine!(self, drop_connection, conn),
             Action::Close(id) => {
                 if let Some(link) = self.links.remove(&id) {
@@ -516,7 +516,7 @@ impl Target {
                     r.busy = true;
                     let bytes = self.units[r.unit].lu.durable_state();
                     let at = self.now + Duration::from_micros(100 + self.random.below(3000));
-                    // One file after the other, as the daemon's writer does.
+                    // Files are written one at a time, as by the daemon's writer.
                     let at = self.persisting.iter().map(|p| p.at).max().unwrap_or(at).max(at);
                     let unit = r.unit;
                     return self.persisting.push(Persisting { at, key, unit, bytes });
@@ -547,8 +547,8 @@ impl Target {
         }
     }
 
-    /// Runs a command again that should have been refused: [`Mutation::DropUnitAttention`] in its own name,
-    /// [`Mutation::SkipReservations`] in that of the next session.
+    /// Reruns a command that should have been refused: in its own session for [`Mutation::DropUnitAttention`], and in the next
+    /// session for [`Mutation::SkipReservations`].
     fn retry(&mut self, key: u64, reply: &Reply) -> bool {
         let attention = reply.sense.as_ref().is_some_and(|s| sense_key(s) == Some(6));
         let conflict = reply.status == scsi::Status::ReservationConflict;
@@ -662,7 +662,7 @@ impl Target {
 }
 
 impl Drop for Target {
-    /// What was in flight goes with it, and nobody is told.
+    /// Discards the I/O in flight without completing it.
     fn drop(&mut self) {
         self.units.clear();
         self.context.completions.abandon();

@@ -1,42 +1,42 @@
-//! What the glue may be made to do wrong: how the simulator is tested.
+//! Deliberate bugs in the target's glue code, which test whether the simulator detects them.
 
-/// One thing that the glue does wrong.
+/// One deliberate bug in the glue code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mutation {
     /// A flush is acknowledged before it is done.
     AckFlushEarly,
-    /// FUA is forgotten on the way to the disk.
+    /// The FUA flag is dropped before the disk.
     IgnoreFua,
     /// A write is acknowledged before it is done.
     AckWriteEarly,
     /// One write in eight never reaches the disk.
     LoseWrite,
-    /// A failed operation is reported as done.
+    /// A failed operation is reported as successful.
     SwallowErrors,
-    /// What a disk failed to write back is forgotten once somebody was told.
+    /// A disk's write-back failure is forgotten after it has been reported once.
     ForgetLosses,
     /// Unit attentions are swallowed: the command is run again instead.
     DropUnitAttention,
-    /// A command that conflicts with a reservation is run in the name of somebody else.
+    /// A command that conflicts with a reservation is run as another initiator.
     SkipReservations,
-    /// What reservations should survive a crash is not written.
+    /// Reservations that should survive a crash are not persisted.
     ForgetReservations,
-    /// What is sent is now and then sent twice.
+    /// Outgoing data is occasionally sent twice.
     CompleteTwice,
     /// A task counts as aborted while its operation still runs.
     AbortTooEarly,
-    /// A fence is confirmed while commands of the fenced still run.
+    /// A fence is confirmed while the fenced initiator's commands still run.
     FenceTooEarly,
-    /// Data of a read are swapped with those of an earlier one.
+    /// A read returns the data of an earlier read.
     WrongBuffer,
-    /// Buffers are not given back now and then.
+    /// Buffers are occasionally leaked.
     LeakBuffers,
-    /// The wake-up of a task, or the end of its operation, is forgotten now and then.
+    /// A task's wake-up or I/O completion is occasionally lost.
     LoseWakeup,
 }
 
 impl Mutation {
-    /// All of them.
+    /// All mutations.
     pub const ALL: [Mutation; 15] = [
         Mutation::AckFlushEarly,
         Mutation::IgnoreFua,

@@ -1,4 +1,4 @@
-//! The node's ends of the links: bytes in and out, in pieces.
+//! The target's sockets, which send and receive in random pieces.
 
 use crate::pieces;
 use world::Trace;
@@ -8,7 +8,7 @@ use super::{Mutation, Target, machine};
 use base::Entropy;
 
 impl Target {
-    /// Receives and sends what can be; in pieces.
+    /// Receives and sends one piece on each socket, if possible.
     pub(super) fn sockets(&mut self, net: &mut Streams, trace: &mut Trace) -> bool {
         let mut any = false;
         let links: Vec<LinkId> = self.conns.keys().copied().collect();

@@ -1,28 +1,28 @@
-//! The simulator run on itself: seeds pass and replay, and each mutation of the target and of the host is found.
+//! Tests of the simulator itself: seeds pass and replay, and each mutation of the target and of the host is detected.
 
 use plinth_sim::cluster::Accident;
 use plinth_sim::run::{Plan, Wrong, first_failure, one, scheduled};
 use plinth_sim::shrink::shrink;
 use plinth_sim::{cluster, host, target};
 
-/// Seeds that are tried for a mutation, until one finds it. The rarest is found by about one in a hundred.
+/// The maximum number of seeds to try for a mutation. The rarest mutation is detected by about one seed in a hundred.
 const SEEDS: u64 = 800;
 
-/// Both disks fail, and the old one is back first; the source of a resync fails a write of the other node, and one of its own.
+/// Both disks fail and the outdated one returns first; a resync source fails one write from its peer and one of its own.
 #[test]
 fn seeds_that_showed_a_fault_pass() {
     let scenario = Plan::by_name("cluster-replica").expect("a scenario");
     assert_eq!(first_failure(scenario, [514, 6554, 7048], None), None);
-    // The last holder of a lock is fenced, and gives it up before the master hears of that.
+    // The last holder of a lock is fenced, and releases the lock before the master learns of the fencing.
     let scenario = Plan::by_name("cluster-volumes").expect("a scenario");
     assert_eq!(first_failure(scenario, [6133], None), None);
     // A volume's lock is granted to a node that has begun to leave.
     assert_eq!(first_failure(scenario, [7103], None), None);
-    // A node reads the answers to its change after it was fenced, in the middle of the next one.
+    // A node reads the replies to its change after it was fenced, during the next change.
     assert_eq!(first_failure(scenario, [7_024_367_313_874_792], None), None);
 }
 
-/// Two directors take over at one moment, and the announcement of the one that gives way arrives last.
+/// Two directors take over simultaneously, and the announcement of the one that yields arrives last.
 #[test]
 fn the_winner_of_a_race_has_the_last_word() {
     assert_eq!(first_failure(Plan::Lvs, [1425], None), None);
@@ -31,7 +31,7 @@ fn the_winner_of_a_race_has_the_last_word() {
 #[test]
 fn some_seeds_of_every_scenario_pass() {
     for scenario in Plan::all() {
-        // A world of sixteen nodes takes seconds.
+        // A simulation of sixteen nodes takes seconds.
         let seeds = if scenario.name() == "cluster-sixteen" { 2 } else { 12 };
         if let Some(failed) = first_failure(scenario, 0..seeds, None) {
             panic!("{}: seed {}: {}", scenario.name(), failed.seed, failed.failure);
@@ -70,14 +70,15 @@ fn a_failing_schedule_shrinks_and_replays() {
     let small = shrink(plan, wrong, &failed).unwrap();
     let words: Vec<String> = small.schedule.0.iter().map(Accident::words).collect();
     let left = words.len();
-    // A device that hangs, and something that makes a node lose the others.
+    // The failure needs a hung fence device and a fault that separates a node from the others.
     assert!((2..=6).contains(&left) && left < small.before, "{words:?}");
     let text = small.schedule.to_string().parse().unwrap();
     let again = scheduled(plan, failed.seed, wrong, Some(text), false).unwrap_err();
     assert_eq!(again.failure, small.failure);
 }
 
-/// Demands a seed in which the check that `says` so finds `mutation`. In others, another check may see it first.
+/// Asserts that some seed detects `mutation` with a failure that contains `says`. With other seeds, another check may trigger
+/// first.
 fn is_found(name: &str, mutation: Wrong, says: &str) {
     let scenario = Plan::by_name(name).expect("the scenario is one of ours");
     let mut first = 0;

@@ -1,4 +1,4 @@
-//! The initiator's commands are those of the target's table.
+//! Checks that the initiator's commands match the target's command table.
 
 use initiator_scsi::cdb::{self, Reserve};
 

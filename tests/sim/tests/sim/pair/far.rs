@@ -1,4 +1,4 @@
-//! The target's end: the real machine and real units on memory devices, driven as an engine drives them.
+//! The target's end: the real state machine and real LUNs on memory devices, driven as an engine drives them.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
@@ -16,15 +16,15 @@ use target_session::*;
 
 pub const TARGET: &str = "iqn.2026-11.plinth.pair:target";
 
-/// What logins are answered, to be changed at will.
+/// The responses to logins, which tests can change at any time.
 pub struct Directory {
     pub params: Settings,
     pub auth: AuthPolicy,
     pub discovery: AuthPolicy,
     pub refuse: Option<LoginRefusal>,
-    /// By the port that the initiator came to.
+    /// Refusals by the port that the initiator connected to.
     pub elsewhere: BTreeMap<u16, LoginRefusal>,
-    /// The last life that is fenced.
+    /// The latest fenced incarnation.
     pub fenced: Option<base::Life>,
     pub listing: Vec<TargetListing>,
     pub queue: u32,
@@ -182,7 +182,7 @@ impl Far {
         far!(self, now, accept, peer).unwrap()
     }
 
-    /// Does what the machine asks for; true where there was something.
+    /// Executes the state machine's actions. Returns whether there were any.
     pub fn act(&mut self, now: Mono) -> bool {
         if self.m.next_deadline() <= now {
             far!(self, now, tick);
@@ -231,7 +231,7 @@ impl Far {
         any
     }
 
-    /// Runs what was held, in the order that `pick` gives.
+    /// Runs the held commands in the order that `pick` chooses.
     pub fn release(&mut self, now: Mono, mut pick: impl FnMut(usize) -> usize) {
         self.hold = false;
         while !self.held.is_empty() {

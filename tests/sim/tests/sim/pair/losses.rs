@@ -1,4 +1,4 @@
-//! What goes wrong after the login: cuts, silence, commands that do not end, several connections.
+//! Tests of failures after login: cut connections, silence, commands that never complete, and multiple connections.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::far::{Far, far};
 use super::pattern;
 use super::rig::{Rig, config, near};
 
-/// Writes and reads back; what is lost on the way is done again. Ends with a logout.
+/// Writes and reads back, retrying whatever is lost, and then logs out.
 fn story(cut_after: Option<u64>) -> u64 {
     let mut c = config();
     c.settings.session.max_burst_len = 1024;
@@ -204,13 +204,13 @@ fn a_target_that_asks_for_a_logout_gets_one_and_is_logged_in_to_again() {
         r.wait(Duration::from_secs(8));
         assert_eq!(r.ups(), 2, "{how:?} {:?}", r.actions);
         if matches!(how, CloseHow::AsyncLogout { .. }) {
-            // What was in flight had its time to end.
+            // The command in flight had time to complete.
             r.good(token);
             assert_eq!(r.s.info().stats.logout_rsp_pdus, 1);
         }
         assert!(r.done.contains_key(&waits));
         r.greet();
-        // A target that is gone after it sent this side away is no reason to go on.
+        // The session must not keep retrying if the target was removed after it closed the session.
         let id = r.far.m.sessions().next().unwrap().id;
         far!(r.far, r.now, close_session, id, how);
         r.far.dir.refuse = Some(target_session::LoginRefusal::Removed);

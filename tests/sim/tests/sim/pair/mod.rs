@@ -1,4 +1,4 @@
-//! The initiator's session machine against the target's, with real units behind it, over a virtual wire.
+//! Tests the initiator's session state machine against the target's, with real LUNs, over a virtual wire.
 
 mod commands;
 mod far;
@@ -49,7 +49,7 @@ fn comes_back_after_a_cut() {
     r.finish();
 }
 
-/// Every key that changes how data travels, and every digest, with pieces of every size.
+/// Covers every key that affects data transfer, and every digest, with pieces of every size.
 #[test]
 fn data_is_whole_whatever_was_agreed() {
     use iscsi::params::DigestKind::{Crc32c, None as Plain};
@@ -80,7 +80,7 @@ fn data_is_whole_whatever_was_agreed() {
         for round in 0..3 {
             let mut writes = vec![];
             for i in 0..4u64 {
-                // Each in its own quarter: they may run in any order.
+                // Each write has its own quarter, because the writes may run in any order.
                 let blocks = if round < 2 { 1 + r.rng.below(60) } else { 600 + r.rng.below(400) } as usize;
                 let lba = i as usize * 1024 + r.rng.below(1024 - blocks as u64) as usize;
                 let data = pattern(variant * 100 + round * 10 + i, blocks * 512);

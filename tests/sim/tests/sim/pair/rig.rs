@@ -16,7 +16,7 @@ use iscsi::params::Settings;
 
 use super::far::{Far, TARGET, far};
 
-/// A socket of the initiator, with what its kernel has.
+/// An initiator socket, with the data and buffers that its kernel holds.
 struct Socket {
     far: Option<target_session::ConnId>,
     to_target: Vec<u8>,
@@ -24,9 +24,9 @@ struct Socket {
     receiving: Option<RxBatch>,
     sending: Option<TxBatch>,
     transmit: bool,
-    /// Nothing goes any more; batches are still to be given back.
+    /// The socket is closed, but its batches must still be returned.
     closed: bool,
-    /// The far end has closed: what is on the way still comes.
+    /// The target has closed its end. Data in flight still arrives.
     ended: bool,
     rearm_far: bool,
 }
@@ -38,11 +38,11 @@ pub struct Rig {
     pub rng: SeededRandom,
     pub now: Mono,
     sockets: BTreeMap<ConnId, Socket>,
-    /// Largest piece that a socket moves, by chance; 0: everything at once.
+    /// The maximum size of the random pieces that a socket transfers. With 0, everything is transferred at once.
     pub piece: u64,
-    /// The connection breaks after so many more bytes, of both ways together.
+    /// The connection breaks after this many more bytes, counting both directions.
     pub cut_after: Option<u64>,
-    /// Bytes that were moved.
+    /// The number of bytes transferred.
     pub moved: u64,
     /// Connections are refused.
     pub refuse: bool,
@@ -195,7 +195,7 @@ impl Rig {
         let mut any = false;
         let socket = self.sockets.get_mut(&conn).unwrap();
         if socket.closed {
-            // What the kernel had comes back late, with nothing done, or something.
+            // The kernel returns its batches late, with no bytes or some bytes transferred.
             if let Some(batch) = socket.receiving.take() {
                 let n = self.rng.below(2) as usize * batch.staging.len().min(3);
                 near!(self, rx_done, conn, batch, n);
@@ -284,7 +284,7 @@ impl Rig {
         any
     }
 
-    /// Until nothing more happens without time.
+    /// Runs until no more progress is possible without advancing the time.
     pub fn turn(&mut self) {
         for turns in 0.. {
             assert!(turns < 1_000_000, "busy for ever");
@@ -310,7 +310,7 @@ impl Rig {
         }
     }
 
-    /// Lets time pass, from one thing that is due to the next.
+    /// Advances the time from one timer to the next.
     pub fn wait(&mut self, time: Duration) {
         let until = self.now + time;
         self.turn();
@@ -345,13 +345,13 @@ impl Rig {
         self.submit(0, cdb(0x8a, lba, data.len() as u32 / 512), Data::Out(bufs))
     }
 
-    /// What a command came to.
+    /// Returns a command's result.
     pub fn outcome(&mut self, token: u64) -> &Completed {
         self.turn();
         self.done.get(&token).unwrap_or_else(|| panic!("command {token} is not over"))
     }
 
-    /// Its data, where it was good.
+    /// Asserts that a command completed with GOOD, and returns its data.
     pub fn good(&mut self, token: u64) -> Vec<u8> {
         let completed = self.outcome(token);
         match &completed.outcome {
@@ -363,7 +363,7 @@ impl Rig {
         }
     }
 
-    /// Takes the unit attention that a new nexus has.
+    /// Clears the unit attention of a new nexus.
     pub fn greet(&mut self) {
         for lun in 0..2 {
             let token = self.submit(lun, [0; 16], Data::None);
@@ -385,7 +385,7 @@ impl Rig {
         self.greet();
     }
 
-    /// Nothing is open, and nothing is owed.
+    /// Logs out, and asserts that no connection or command is left.
     pub fn finish(&mut self) {
         if self.ended.is_none() {
             near!(self, logout);
@@ -398,7 +398,7 @@ impl Rig {
     }
 }
 
-/// At most `max` bytes out of the wire into a receive.
+/// Moves at most `max` bytes from the wire into a receive batch.
 fn pour(wire: &mut Vec<u8>, batch: &mut RxBatch, max: usize) -> usize {
     let mut done = 0;
     for to in batch.direct.iter_mut().chain([&mut batch.staging]) {
@@ -410,7 +410,7 @@ fn pour(wire: &mut Vec<u8>, batch: &mut RxBatch, max: usize) -> usize {
     done
 }
 
-/// Buffers in pieces of odd sizes, some of which do not begin at their memory's begin.
+/// Returns buffers of odd sizes, some of which start at an offset within their allocation.
 pub fn bufs(len: usize, data: Option<&[u8]>) -> block::Bufs {
     let mut out = block::Bufs::new();
     let mut at = 0;

@@ -86,7 +86,7 @@ fn an_authentication_that_fails_says_which_side_and_why() {
         try_with(bob(), Some(account("disk", "a long secret")), policy()),
         LoginFailure::Auth(AuthError::SameSecret)
     );
-    // A target that wants no proof cannot give one: this side does not go on without.
+    // A target without authentication cannot prove its identity, so an initiator that requires mutual CHAP must not continue.
     let open = failed(chap(
         Credentials { initiator: bob(), target: Some(account("disk", "another secret")), algorithms: vec![] },
         AuthPolicy::default(),
@@ -192,7 +192,7 @@ fn discovers_thousands_of_targets_and_logs_out() {
 
 #[test]
 fn a_logout_ends_a_session_in_any_state() {
-    // While connecting, while logging in, while pausing.
+    // While connecting, while logging in, and while waiting to reconnect.
     let mut r = Rig::new(config());
     near!(r, logout);
     r.finish();
@@ -211,7 +211,7 @@ fn a_logout_ends_a_session_in_any_state() {
     near!(r, logout);
     r.finish();
     assert_eq!(r.ended, Some(End::LoggedOut));
-    // And where the target says nothing.
+    // With a target that does not respond.
     let mut r = Rig::new(config());
     r.up();
     r.stalled = true;
