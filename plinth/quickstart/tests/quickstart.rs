@@ -1,4 +1,4 @@
-//! The README's first command serves its disk.
+//! Tests that the README's first command serves its disk.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::fs;

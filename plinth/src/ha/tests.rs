@@ -1,4 +1,4 @@
-//! Plans for machines that are only said to be so.
+//! Tests of the `ha init` planner against simulated hosts.
 
 use super::facts::{Disk, Facts};
 use super::files::{CLUSTER_CONF, DRBD_CONF};
@@ -14,7 +14,7 @@ const EMPTY: Disk = Disk {
     end_is_used: false,
 };
 const USED: Disk = Disk { has_data: true, begin_is_used: true, ..EMPTY };
-/// It is a replicated resource's.
+/// A disk that belongs to a replicated resource.
 const MIRRORED: Disk = Disk { has_metadata: true, is_whole: true, end_is_used: true, ..USED };
 
 fn wishes(more: &str) -> Wishes {
@@ -25,7 +25,7 @@ fn wishes(more: &str) -> Wishes {
     }
 }
 
-/// This machine, the peer and the witness.
+/// The local host, the peer and the witness.
 struct Machines([Facts; 3]);
 
 impl Machines {
@@ -41,13 +41,13 @@ impl Machines {
         plan(&wishes, here, peer, wishes.witness.as_ref().map(|_| witness), [7; 32])
     }
 
-    /// A line for each step that is shown.
+    /// Returns one line for each step that is shown to the user.
     fn lines(&self, more: &str) -> Vec<String> {
         let line = |step: &Step| Some(format!("{:?} {}", step.at, step.order.text()?.lines().next()?));
         self.plan(more).unwrap().steps.iter().filter_map(line).collect()
     }
 
-    /// As far as a later look would see it.
+    /// Applies the effects of a step that a later probe of the hosts would see.
     fn take(&mut self, Step { at, order }: &Step) {
         let facts = &mut self.0[*at as usize];
         match order {

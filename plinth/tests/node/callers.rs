@@ -1,4 +1,4 @@
-//! Commands and daemons towards those who call them: their outputs, their rights, their descriptors.
+//! Tests how commands and daemons treat their callers: output streams, permissions and inherited file descriptors.
 
 use std::fs::File;
 use std::io::PipeReader;
@@ -11,10 +11,10 @@ use testkit::wait::wait_for_value;
 
 use crate::rig::{PLINTH, Rig, text, tool};
 
-/// A user and a group that no file of the machine belongs to.
+/// A user and group ID that owns no file on this host.
 const STRANGER: u32 = 61234;
 
-/// Runs a line of bash that calls ours as `plinth`, and the daemon as `node`.
+/// Runs a bash command line in which `plinth` runs the binary under test and `node` runs the daemon.
 fn shell(rig: &Rig, line: &str) -> Output {
     let node =
         format!("node() {{ plinth plinthd --engines target --iscsi portal=127.0.0.1:{} \"$@\"; }}", rig.port);
@@ -45,7 +45,8 @@ fn an_output_that_ends_early_is_no_panic() {
 #[test]
 fn a_daemon_in_the_background_keeps_nothing_of_its_callers() {
     let rig = Rig::new();
-    // The end of the substitution is the end of both outputs; the lock is free when the last one who inherited it is gone.
+    // The command substitution ends only when stdout and stderr are both closed. The lock is free only when no process holds the
+    // inherited descriptor.
     let line = "cd \"$PLINTH_ROOT\"; exec 9>caller; flock 9; said=$(node 2>&1); echo \"$? $said\"";
     let done = shell(&rig, &format!("{line}; exec 9>&-; flock -n caller echo free; plinth status"));
     end(&rig);
@@ -63,7 +64,7 @@ fn a_daemon_in_the_background_keeps_nothing_of_its_callers() {
     );
 }
 
-/// Ends a daemon in the background.
+/// Stops a daemon that runs in the background.
 fn end(rig: &Rig) {
     let pid = std::fs::read_to_string(rig.at("run/plinth/plinthd.pid")).unwrap();
     tool("kill", &[pid.trim()]);
@@ -71,7 +72,7 @@ fn end(rig: &Rig) {
     wait_for_value("its end", || std::fs::read_link(&program).is_err().then_some(()));
 }
 
-/// Files and folders below `dir` that others than their owner may write.
+/// Lists the files and directories under `dir` that are group- or world-writable.
 fn open_to_others(dir: &Path) -> Vec<String> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).unwrap().flatten() {
@@ -104,10 +105,10 @@ fn a_group_may_look_on_and_others_are_told_that_they_may_not_ask_needs_root() {
     let mut rig = Rig::new();
     rig.start(&["--engines", "target", "--view-group", &STRANGER.to_string()]);
     let image = rig.image("disk.img", 16);
-    // Others can reach neither the folder of this test nor that of the build.
+    // Other users can access neither the test's directory nor the build directory.
     std::fs::set_permissions(rig.root.dir(), std::fs::Permissions::from_mode(0o755)).unwrap();
     let program = rig.at("plinth");
-    // By a program of its own: one that this process has open for writing cannot be started.
+    // Copy in a separate process, because a binary that this process has open for writing cannot be executed.
     tool("cp", &[PLINTH, program.to_str().unwrap()]);
     let ask = |group: u32, args: &[&str]| {
         let mut command = Command::new(&program);
@@ -135,7 +136,7 @@ fn a_reader_of_the_log_that_stands_still_stops_nobody() {
     let mut daemon = rig.command(&["plinthd", "-f", "--debug", "--engines", "target", "--iscsi", &portal]);
     rig.adopt(daemon.stdin(Stdio::null()).stderr(writer).spawn().unwrap());
     drop(daemon);
-    // Each question is a line of some 100 bytes, and a pipe holds 64 KiB.
+    // Each request logs a line of about 100 bytes, and a pipe holds 64 KiB.
     let root = rig.root.root().clone();
     let limit = std::time::Duration::from_secs(60);
     let mut client = control::Client::connect(&root).unwrap();

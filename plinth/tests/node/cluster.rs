@@ -1,4 +1,4 @@
-//! A cluster of one node in the daemon: its metrics, a drill, and what it explains.
+//! Tests a single-node cluster in the daemon: metrics, a fencing drill and `cluster explain`.
 
 use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
@@ -8,7 +8,7 @@ use testkit::wait::wait_for_value;
 
 use crate::rig::{Rig, text};
 
-/// What the metrics endpoint says.
+/// Fetches the response of the metrics endpoint.
 fn scrape(port: u16) -> Option<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").ok()?;

@@ -1,4 +1,4 @@
-//! Devices: files, LUNs on them, and disks of a target.
+//! Tests of devices: files, LUNs backed by them, and a target's disks on an initiator.
 
 use testkit::wait::wait_for_value;
 
@@ -16,7 +16,7 @@ fn a_file_is_attached_and_backs_a_unit_at_the_same_time_needs_root() {
     assert!(device.starts_with("/dev/"), "{device}");
     assert_eq!(rig.run(&["attach", &image]).trim(), device, "attached twice");
     tool("dd", &["if=/dev/urandom", &format!("of={device}"), "bs=1M", "count=8", "oflag=direct"]);
-    // The file is locked for others; by its name in the registry the target shares it.
+    // The file is locked against other users, but the target can share it through its name in the device registry.
     rig.run(&["tgtadm", "--mode", "target", "--op", "new", "--tid", "1", "-T", IQN]);
     rig.run(&["tgtadm", "--mode", "logicalunit", "--op", "new", "--tid", "1", "--lun", "1", "-b", &image]);
     rig.run(&["tgtadm", "--mode", "target", "--op", "bind", "--tid", "1", "-I", "ALL"]);
@@ -52,7 +52,7 @@ fn a_disk_of_a_target_is_logged_in_to_mounted_and_there_again_after_a_kill_needs
     let image = rig.image("disk.img", 256);
     rig.write("/etc/tgt/targets.conf", &format!("<target {IQN}>\n backing-store {image}\n</target>\n"));
     rig.write("/etc/iscsi/initiatorname.iscsi", "InitiatorName=iqn.2026-01.com.example:host\n");
-    // The target lives in a node of its own, so that it stays when the initiator's is killed.
+    // The target runs in a separate daemon, so that it survives when the initiator's daemon is killed.
     rig.start(&[]);
     let mut host = Rig::new();
     host.write("/etc/iscsi/initiatorname.iscsi", "InitiatorName=iqn.2026-01.com.example:host\n");
@@ -60,7 +60,7 @@ fn a_disk_of_a_target_is_logged_in_to_mounted_and_there_again_after_a_kill_needs
     let portal = format!("127.0.0.1:{}", rig.port);
     let found = host.run(&["iscsiadm", "-m", "discovery", "-t", "sendtargets", "-p", &portal]);
     assert_eq!(found, format!("{portal},1 {IQN}\n"));
-    // Its record says nothing of the daemon's start: a session goes on, as one of the kernel would.
+    // The node record does not request a login at startup. The session must still survive a restart, as a kernel session would.
     host.run(&["iscsiadm", "-m", "node", "-T", IQN, "--login"]);
     let status = host.json(&["status"]);
     assert_eq!(status["degraded"].as_array().unwrap().len(), 0, "{status}");
@@ -77,7 +77,7 @@ fn a_disk_of_a_target_is_logged_in_to_mounted_and_there_again_after_a_kill_needs
     let busy = host.try_run(&["detach", &device]);
     assert!(busy.status.code() == Some(28) && text(&busy).contains("is mounted at"), "{}", text(&busy));
 
-    // The file system waits while there is no daemon, and goes on with the next one's session.
+    // The file system blocks while no daemon is running, and resumes on the next daemon's session.
     host.end("KILL");
     host.start(&[]);
     wait_for_value("the disk", || {
@@ -89,7 +89,7 @@ fn a_disk_of_a_target_is_logged_in_to_mounted_and_there_again_after_a_kill_needs
     unmount(mount);
     tool("e2fsck", &["-fn", &device]);
 
-    // A unit that goes and comes back is the same disk to who has it open.
+    // A LUN that is deleted and recreated remains the same disk for a process that has it open.
     let open = std::fs::File::open(&device).unwrap();
     let unit = |op: &[&str]| {
         let all = ["tgtadm", "--mode", "logicalunit", "--tid", "1", "--lun", "1", "--op"];

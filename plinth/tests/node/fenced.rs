@@ -1,4 +1,4 @@
-//! A cluster node that was paused for so long that the others went on without it.
+//! Tests a cluster node that is paused for so long that the other nodes continue without it.
 
 use std::process::{Command, Stdio};
 
@@ -11,7 +11,7 @@ use crate::rig::{Rig, mount_point, node_address, tool, unmount};
 const IQN: &str = "iqn.2026-01.com.example:shared";
 const KEY: &str = "a key of thirty-two bytes for it";
 
-/// Three nodes, the third of which is an initiator; with `fence`, the storage at that address ends their lives.
+/// Starts three nodes, the third of which is an initiator. If `fence` is set, the storage at that address is their fence device.
 fn cluster(port: u16, fence: Option<&str>) -> [Rig; 3] {
     let method = "<fence><method name=\"san\"><device name=\"san\"/></method></fence>";
     let node = |n| {
@@ -43,7 +43,8 @@ fn cluster(port: u16, fence: Option<&str>) -> [Rig; 3] {
     })
 }
 
-/// A target with one disk, and its image. It serves the cluster at its port for fencing, too.
+/// Starts a target with one disk and returns it with the image's path. The target also accepts the cluster's fence requests on
+/// its port.
 fn storage() -> (Rig, String) {
     let mut storage = Rig::new();
     let image = storage.image("disk.img", 64);
@@ -54,7 +55,7 @@ fn storage() -> (Rig, String) {
     (storage, image)
 }
 
-/// Has the node log in, now and at each start; gives its life and the disk as a block device.
+/// Logs the node in and enables login at startup. Returns the node's incarnation and the disk's block device.
 fn log_in(rig: &Rig, storage: &Rig) -> (String, String) {
     let portal = format!("127.0.0.1:{}", storage.port);
     rig.run(&["iscsiadm", "-m", "discovery", "-t", "sendtargets", "-p", &portal]);
@@ -66,7 +67,7 @@ fn log_in(rig: &Rig, storage: &Rig) -> (String, String) {
     (life, status["attachments"][0]["path"].as_str().unwrap().to_owned())
 }
 
-/// Waits until the node is back in its cluster, in another life and with a session.
+/// Waits until the node has rejoined the cluster as a new incarnation and has a session.
 fn is_back(rig: &Rig, first: &str) -> Value {
     let status = wait_for_value("its return", || {
         let status = rig.json(&["status"]);
@@ -77,7 +78,7 @@ fn is_back(rig: &Rig, first: &str) -> Value {
     status
 }
 
-/// Waits until the node sees so many members, and quorum.
+/// Waits until the node sees `count` members and has quorum.
 fn members(rig: &Rig, count: usize) {
     wait_for_value(&format!("{count} members"), || {
         let status = rig.json(&["cluster", "status"])["cluster"].take();
@@ -109,7 +110,7 @@ fn a_node_that_was_paused_too_long_gives_up_its_disks_and_logs_in_anew_needs_roo
     three.signal("CONT");
     is_back(&three, &first);
     members(&one, 3);
-    // What was mounted is nobody's any more; the disk is there again, as another device.
+    // The old mount can no longer write. The disk reappears as a different device.
     let lost = std::fs::write(format!("{mount}/file"), "after")
         .and_then(|()| std::fs::File::open(mount)?.sync_all());
     assert!(lost.is_err(), "the file system of the old life still writes");
@@ -134,7 +135,7 @@ fn the_storage_refuses_the_writes_of_a_node_that_it_fenced_needs_root() {
     let [one, two, three] = cluster(port, Some(&service));
     members(&three, 3);
     let (first, device) = log_in(&three, &storage);
-    // It writes until a write fails.
+    // Write in a loop until a write fails.
     let write = "while dd if=/dev/urandom of=$0 bs=64k count=4 oflag=direct conv=notrunc; do :; done";
     let mut writer = Command::new("sh").args(["-c", write, &device]).stderr(Stdio::null()).spawn().unwrap();
     let content = || tool("sha256sum", &[&image]);

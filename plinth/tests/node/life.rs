@@ -1,4 +1,4 @@
-//! Start and end.
+//! Tests of daemon startup and shutdown.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixDatagram, UnixListener};
@@ -32,7 +32,7 @@ fn it_starts_answers_ends_and_starts_again_after_a_kill() {
     let refused = rig.try_run(&["iscsiadm", "-m", "session"]);
     assert!(!refused.status.success() && !text(&refused).is_empty());
 
-    // Killed: the lock ends with it, and what it left is replaced.
+    // Killing the daemon releases its lock, and the next daemon replaces the leftover files.
     rig.end("KILL");
     assert!(exists(&rig.at("run/plinth/control")));
     rig.start(&[]);
@@ -55,7 +55,7 @@ fn engines_come_with_their_configuration() {
     });
     let show = rig.run(&["tgtadm", "--mode", "target", "--op", "show"]);
     assert!(show.contains("iqn.2026-01.com.example:t"), "{show}");
-    // tgtadm ends the target, not the node; SIGHUP brings it back.
+    // tgtadm stops the target but not the daemon. SIGHUP restarts the target.
     rig.run(&["tgtadm", "--mode", "target", "--op", "delete", "--tid", "1", "--force"]);
     rig.run(&["tgtadm", "--mode", "system", "--op", "delete"]);
     let status =
@@ -65,7 +65,7 @@ fn engines_come_with_their_configuration() {
     wait_for_value("the target again", || {
         (rig.json(&["status"])["target"]["targets"][0]["tid"] == 1).then_some(())
     });
-    // A file that is away at the start is its unit's again when it is back.
+    // If a backing file is missing at startup, its LUN uses it again once it reappears.
     rig.end("KILL");
     std::fs::rename(&image, rig.at("away.img")).unwrap();
     rig.start(&[]);
@@ -81,14 +81,14 @@ fn it_goes_to_the_background_when_it_is_ready() {
     let rig = Rig::new();
     let started = rig.command(&["plinthd"]).stderr(std::process::Stdio::null()).output().unwrap();
     assert!(started.status.success(), "{}", text(&started));
-    // Ready means ready: no waiting.
+    // The daemon must be ready when the command returns, so do not wait.
     let pid = rig.json(&["status"])["pid"].as_u64().unwrap().to_string();
     assert_eq!(std::fs::read_to_string(rig.at("run/plinth/plinthd.pid")).unwrap().trim(), pid);
     crate::rig::tool("kill", &[&pid]);
     wait_for_value("its end", || (!exists(&rig.at("run/plinth/plinthd.pid"))).then_some(()));
 }
 
-/// What systemd does for a unit with Type=notify, WatchdogSec= and a socket.
+/// Imitates what systemd does for a unit with Type=notify, WatchdogSec= and socket activation.
 #[test]
 fn a_supervisor_gives_it_its_socket_and_is_told_how_it_is() {
     let rig = Rig::new();
@@ -97,9 +97,9 @@ fn a_supervisor_gives_it_its_socket_and_is_told_how_it_is() {
     let socket = UnixListener::bind(rig.at("run/plinth/control")).unwrap();
     let told = UnixDatagram::bind(rig.at("notify")).unwrap();
     told.set_read_timeout(Some(std::time::Duration::from_secs(120))).unwrap();
-    // A command that comes early waits for its answer instead of failing.
+    // A command issued before the daemon starts waits for its reply instead of failing.
     let early = rig.command(&["status", "--json"]).stdout(Stdio::piped()).spawn().unwrap();
-    // The shell puts the socket where a supervisor does, and becomes the daemon.
+    // The shell passes the socket on the descriptor that a supervisor would use, then execs the daemon.
     let script =
         "exec 3<&0; LISTEN_FDS=1 LISTEN_PID=$$ exec \"$0\" plinthd --foreground --iscsi portal=127.0.0.1:$1";
     let mut daemon = Command::new("sh")
@@ -117,7 +117,7 @@ fn a_supervisor_gives_it_its_socket_and_is_told_how_it_is() {
             match told.recv(&mut buf) {
                 Ok(len) if buf[..len].starts_with(what.as_bytes()) => return,
                 Ok(_) => {}
-                // With a time limit, the kernel does not go on by itself after a process was stopped for a moment.
+                // The kernel does not restart a receive that has a timeout after the process was briefly stopped.
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
                 Err(e) => panic!("waiting for {what}: {e}"),
             }
@@ -127,7 +127,7 @@ fn a_supervisor_gives_it_its_socket_and_is_told_how_it_is() {
     assert!(early.wait_with_output().unwrap().status.success());
     wait_for("STATUS=");
     wait_for("WATCHDOG=1");
-    // For the first seconds the target waits for a file that is in use, and what there is of it is not known meanwhile.
+    // For the first few seconds, the target waits for a file that is in use. The target's state is unavailable during that time.
     let image = std::fs::File::open(rig.image("disk.img", 1)).unwrap();
     image.lock().unwrap();
     rig.run(&["tgtadm", "--mode", "target", "--op", "new", "--tid", "1", "-T", "iqn.2026-01.com.example:t"]);

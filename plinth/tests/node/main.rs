@@ -1,6 +1,7 @@
-//! The node daemon as a process: its start and end, its devices, and a disk from a target's file to a mounted file system.
+//! Tests of the node daemon as a process: startup, shutdown, devices, and the path from a target's backing file to a mounted file
+//! system.
 //!
-//! Needs root, /dev/fuse and loop devices for what is attached, and fails where they are missing.
+//! Tests that attach a device need root, /dev/fuse and loop devices, and fail if these are missing.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 mod callers;

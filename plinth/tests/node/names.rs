@@ -1,4 +1,4 @@
-//! Commands by name, by link and as the first argument.
+//! Tests invoking commands by name, through a symlink and as the first argument.
 
 use std::process::{Command, Output};
 
@@ -32,7 +32,7 @@ fn a_command_is_the_same_by_link_and_by_argument() {
 fn plinth_itself_is_linked_where_it_does_not_lie() {
     let dir = tempfile::tempdir().unwrap();
     let own = dir.path().join("plinth");
-    // By a program of its own: one that this process has open for writing cannot be started.
+    // Copy in a separate process, because a binary that this process has open for writing cannot be executed.
     assert!(Command::new("cp").arg(PLINTH).arg(&own).status().unwrap().success());
     let elsewhere = dir.path().join("bin");
     let path = std::env::join_paths([&elsewhere, dir.path()]).unwrap();

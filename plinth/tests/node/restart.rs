@@ -1,4 +1,5 @@
-//! What a package's scripts and units ask: whether a restart harms anybody, and a device for a mount.
+//! Tests the commands that package scripts and systemd units use: checking that a restart is safe, and providing a device for a
+//! mount.
 
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for_value;
@@ -10,7 +11,7 @@ fn says(rig: &Rig, args: &[&str], code: i32, words: &str) {
     assert!(said.status.code() == Some(code) && text(&said).contains(words), "{args:?}: {}", text(&said));
 }
 
-/// The first `N` nodes of a cluster with these `nodes`, once they have quorum.
+/// Starts the first `N` nodes of a cluster of `nodes` nodes and waits until they have quorum.
 fn cluster<const N: usize>(nodes: u8, services: &str) -> [Rig; N] {
     let port = reserve_port();
     let node = |id| format!("<clusternode name=\"{}\" nodeid=\"{id}\"/>", node_address(port, id));

@@ -1,4 +1,4 @@
-//! A daemon below a root of its own, and commands that talk to it.
+//! Test fixture: a daemon under its own root directory, and commands that talk to it.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -9,14 +9,14 @@ use testkit::ports::reserve_port;
 use testkit::wait::wait_for_value;
 use world::Folder;
 
-/// The program.
+/// Path of the binary under test.
 pub const PLINTH: &str = env!("CARGO_BIN_EXE_plinth");
 
-/// A folder that stands for `/`, and the daemon in it.
+/// A directory that acts as `/`, and the daemon that runs in it.
 pub struct Rig {
     pub root: Folder,
     pub port: u16,
-    /// What it is called in drbd.conf.
+    /// The node's host name in drbd.conf.
     pub host: &'static str,
     daemon: Option<Child>,
 }
@@ -25,14 +25,15 @@ pub fn text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
-/// Runs a program of the machine; it has to succeed.
+/// Runs a program installed on the host, asserts that it succeeds and returns its standard output.
 pub fn tool(name: &str, args: &[&str]) -> String {
     let output = Command::new(name).args(args).output().unwrap_or_else(|e| panic!("{name}: {e}"));
     assert!(output.status.success(), "{name} {args:?}: {}", text(&output));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Unmounts. A program that another test starts has a copy of each open file until its exec, which keeps the mount busy.
+/// Unmounts `at`, retrying while it is busy. A child process of another test holds a copy of every open file until it execs,
+/// which keeps the mount busy.
 pub fn unmount(at: &str) {
     wait_for_value("umount", || {
         let output = Command::new("umount").arg(at).env("LC_ALL", "C").output().unwrap();
@@ -42,30 +43,30 @@ pub fn unmount(at: &str) {
 }
 
 impl Rig {
-    /// An empty root and a free port for the target.
+    /// Creates an empty root directory and reserves a port for the target.
     pub fn new() -> Rig {
         let port = reserve_port();
         Rig { root: Folder::new(), port, host: "alice", daemon: None }
     }
 
-    /// Writes a file below the root.
+    /// Writes a file under the root directory.
     pub fn write(&self, path: &str, text: &str) {
         self.root.put(path, text);
     }
 
-    /// A path below the root.
+    /// Resolves a path under the root directory.
     pub fn at(&self, path: &str) -> PathBuf {
         self.root.path(path)
     }
 
-    /// A sparse file of `mib`.
+    /// Creates a sparse file of `mib` MiB and returns its path.
     pub fn image(&self, name: &str, mib: u64) -> String {
         let path = self.at(name);
         std::fs::File::create(&path).unwrap().set_len(mib << 20).unwrap();
         path.to_str().unwrap().to_owned()
     }
 
-    /// A command of ours, not run yet.
+    /// Builds a Plinth command without running it.
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(PLINTH);
         command.args(args).env("PLINTH_ROOT", self.root.dir()).env_remove("TGT_IPC_SOCKET");
@@ -73,22 +74,22 @@ impl Rig {
         command
     }
 
-    /// Runs a command of ours.
+    /// Runs a Plinth command, which may fail.
     pub fn try_run(&self, args: &[&str]) -> Output {
         self.command(args).output().unwrap()
     }
 
-    /// The same; it has to succeed. Gives its standard output.
+    /// Runs a Plinth command, asserts that it succeeds and returns its standard output.
     pub fn run(&self, args: &[&str]) -> String {
         let output = self.try_run(args);
         assert!(output.status.success(), "{args:?}: {} {}\n{}", output.status, text(&output), self.log());
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// What a command says with `--json`.
+    /// Runs a command with `--json` and parses its output.
     pub fn json(&self, args: &[&str]) -> Value {
         let args: Vec<&str> = args.iter().copied().chain(["--json"]).collect();
-        // `status` says by its exit code that something is degraded.
+        // Ignore the exit code, because `status` uses it to report a degraded state.
         let output = self.try_run(&args);
         serde_json::from_slice(&output.stdout).unwrap_or_else(|e| panic!("{args:?}: {e}: {}", text(&output)))
     }
@@ -97,7 +98,7 @@ impl Rig {
         std::fs::read_to_string(self.at("log")).unwrap_or_default()
     }
 
-    /// Starts the daemon and waits until it answers.
+    /// Starts the daemon and waits until it responds.
     pub fn start(&mut self, more: &[&str]) {
         let log = std::fs::File::options().create(true).append(true).open(self.at("log")).unwrap();
         let portal = format!("portal=127.0.0.1:{}", self.port);
@@ -106,7 +107,7 @@ impl Rig {
         self.adopt(daemon);
     }
 
-    /// Takes care of a daemon from now on, and waits until it answers.
+    /// Takes ownership of a running daemon and waits until it responds.
     pub fn adopt(&mut self, daemon: Child) {
         self.daemon = Some(daemon);
         wait_for_value("the daemon's answer", || {
@@ -115,14 +116,14 @@ impl Rig {
         });
     }
 
-    /// Ends it with a signal (`TERM`, `KILL`); gives its exit code.
+    /// Stops the daemon with a signal (`TERM`, `KILL`) and returns its exit code.
     pub fn end(&mut self, signal: &str) -> Option<i32> {
         let mut daemon = self.daemon.take().unwrap();
         tool("kill", &[&format!("-{signal}"), &daemon.id().to_string()]);
         daemon.wait().unwrap().code()
     }
 
-    /// Sends a signal and goes on.
+    /// Sends a signal to the daemon without waiting.
     pub fn signal(&self, signal: &str) {
         let pid = self.daemon.as_ref().unwrap().id().to_string();
         tool("kill", &[&format!("-{signal}"), &pid]);
@@ -131,14 +132,14 @@ impl Rig {
 
 impl Drop for Rig {
     fn drop(&mut self) {
-        // A test that failed may have left mounts; one that did not has none.
+        // Only a failed test can have left mounts behind.
         let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
         let root = self.root.dir().to_str().unwrap();
         for mount in mounts.lines().filter_map(|l| l.split(' ').nth(1)).filter(|m| m.starts_with(root)) {
             let _ = Command::new("umount").args(["-l", mount]).output();
         }
         let Some(mut daemon) = self.daemon.take() else { return };
-        // Nothing here may panic: the test may be doing that already.
+        // Nothing here may panic, because the test may already be panicking.
         let status = self.try_run(&["status", "--json"]).stdout;
         let status: Value = serde_json::from_slice(&status).unwrap_or_default();
         let attached = status["attachments"].as_array().map(Vec::as_slice).unwrap_or_default();
@@ -157,7 +158,7 @@ pub fn node_address(port: u16, id: u8) -> Ipv4Addr {
     Ipv4Addr::new(127, high, low, id)
 }
 
-/// A folder to mount at.
+/// Creates a directory to use as a mount point.
 pub fn mount_point(rig: &Rig) -> PathBuf {
     let path = rig.at("mnt");
     std::fs::create_dir_all(&path).unwrap();

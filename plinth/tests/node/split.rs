@@ -1,4 +1,5 @@
-//! A split brain of two daemons: what differs, and what is left of the data that one of them gives up.
+//! Tests a split brain between two daemons: listing the differences, and the divergence snapshot of the data that one node
+//! discards.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +11,7 @@ use crate::rig::{Rig, mount_point, text, tool, unmount};
 
 const MIB: u64 = 1 << 20;
 
-/// Two nodes with one file system on both disks, connected.
+/// Starts two connected nodes with the same file system on both disks.
 fn pair() -> [Rig; 2] {
     let ports = [reserve_port(), reserve_port()];
     let mut rigs = [Rig::new(), Rig::new()];
@@ -51,7 +52,7 @@ fn attach(rig: &Rig, command: &[&str]) -> PathBuf {
     rig.run(command).trim().into()
 }
 
-/// Runs `what` with a device mounted.
+/// Runs `what` while the device is mounted.
 fn mounted<T>(rig: &Rig, device: &Path, options: &str, what: impl FnOnce(&Path) -> T) -> T {
     let at = mount_point(rig);
     tool("mount", &["-o", options, device.to_str().unwrap(), at.to_str().unwrap()]);
@@ -60,14 +61,14 @@ fn mounted<T>(rig: &Rig, device: &Path, options: &str, what: impl FnOnce(&Path) 
     done
 }
 
-/// A checksum of what the device has, and not of what the kernel remembers.
+/// Returns a checksum of the device's contents, bypassing the page cache.
 fn sum_of(device: &Path) -> String {
     let read =
         format!("set -o pipefail; timeout 60 dd if={} bs=1M iflag=direct | sha256sum", device.display());
     tool("bash", &["-c", &read])
 }
 
-/// Writes a file without the peer.
+/// Writes a file while disconnected from the peer.
 fn goes_on_alone(rig: &Rig, name: &str, content: &[u8]) {
     drbdadm(rig, "disconnect r0");
     drbdadm(rig, "primary r0");
@@ -77,7 +78,7 @@ fn goes_on_alone(rig: &Rig, name: &str, content: &[u8]) {
     drbdadm(rig, "secondary r0");
 }
 
-/// Bob's data go.
+/// Resolves the split brain by discarding Bob's data.
 fn end_it(alice: &Rig, bob: &Rig) {
     for rig in [alice, bob] {
         drbdadm(rig, "connect r0");
@@ -100,7 +101,7 @@ fn what_a_node_gave_up_can_be_read_until_somebody_drops_it_needs_root() {
     goes_on_alone(&alice, "invoices", &vec![1; 3 << 20]);
     goes_on_alone(&bob, "orders", &vec![2; 5 << 20]);
 
-    // What differs, while both stand alone.
+    // List the differences while both nodes are StandAlone.
     let on_bob = bob.run(&["replica", "diff", "r0", "--json"]);
     bob.write("/list", &on_bob);
     let list = bob.at("list");
@@ -119,7 +120,7 @@ fn what_a_node_gave_up_can_be_read_until_somebody_drops_it_needs_root() {
     assert!(bob.log().contains("`plinth replica kept` lists them as version 1"), "{}", bob.log());
     assert_eq!((versions(&alice).len(), versions(&bob).len()), (0, 1));
 
-    // The daemon ends, and dies; who has the data open reads on.
+    // A process that has the snapshot open can still read it after the daemon is stopped or killed.
     let device = attach(&bob, &["replica", "kept", "attach", "1"]);
     let in_use = std::fs::File::open(&device).unwrap();
     let before = sum_of(&device);
@@ -129,7 +130,7 @@ fn what_a_node_gave_up_can_be_read_until_somebody_drops_it_needs_root() {
         assert_eq!(sum_of(&device), before, "after {signal}");
     }
     drop(in_use);
-    // New metadata do not part the disk from its version, though all of it is copied anew.
+    // The snapshot survives recreating the disk's metadata, although that causes a full resync.
     drbdadm(&bob, "down r0");
     drbdadm(&bob, "-- --force create-md r0");
     drbdadm(&bob, "up r0");
@@ -145,7 +146,7 @@ fn what_a_node_gave_up_can_be_read_until_somebody_drops_it_needs_root() {
     bob.run(&["replica", "kept", "drop", "1"]);
     assert_eq!(versions(&bob).len(), 0);
     assert_eq!(std::fs::read_dir(bob.at("var/lib/plinth/kept")).unwrap().count(), 0);
-    // Now bob has alice's.
+    // Bob now has Alice's data.
     drbdadm(&bob, "primary r0");
     let device = attach(&bob, &["attach", "/dev/drbd0"]);
     mounted(&bob, &device, "ro", |at| assert!(at.join("invoices").exists() && !at.join("orders").exists()));
@@ -170,7 +171,7 @@ fn a_resync_goes_on_where_there_is_no_room_and_what_is_missing_is_said_needs_roo
             && said.contains("is incomplete from now on: there is no room for it in /"),
         "{said}"
     );
-    // What was lost is an error, and nothing newer.
+    // Reading a block that is missing from the snapshot must fail, not return newer data.
     let device = attach(&bob, &["replica", "kept", "attach", "1"]);
     assert!(std::fs::read(&device).is_err());
     bob.run(&["detach", "/dev/drbd0-kept-1"]);

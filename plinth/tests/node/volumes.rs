@@ -1,4 +1,4 @@
-//! Logical volumes: made by lvm2's commands, used as units and file systems, changed under these.
+//! Tests logical volumes that are created with the lvm2 commands, used for LUNs and file systems, and changed while in use.
 
 use std::os::unix::fs::FileExt;
 
@@ -8,7 +8,7 @@ use crate::rig::{Rig, mount_point, text, tool, unmount};
 
 const IQN: &str = "iqn.2026-01.com.example:volumes";
 
-/// A node with a volume group `vgx` on two files.
+/// Starts a node with a volume group `vgx` on two files.
 fn start() -> (Rig, [String; 2]) {
     let mut rig = Rig::new();
     rig.write("disks/none", "");
@@ -50,7 +50,7 @@ fn a_file_system_stays_mounted_while_its_volume_moves_and_the_daemon_is_killed_n
 
     unmount(mount);
     tool("fsck.ext4", &["-f", "-n", device]);
-    // Attached and not used: it is in nobody's way.
+    // A volume that is attached but unused does not block deactivation.
     rig.run(&["lvchange", "-an", "vgx/data"]);
     assert_eq!(rig.json(&["status"])["attachments"].as_array().unwrap().len(), 0);
     assert_eq!(rig.end("TERM"), Some(0), "{}", rig.log());

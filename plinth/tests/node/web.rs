@@ -1,4 +1,4 @@
-//! The page of a SAN of real daemons: two nodes with a service and a replica, and a storage machine that is their witness.
+//! Tests the web UI with real daemons: two nodes with a service and a replica, and a storage host that is also their witness.
 
 #[path = "../../web/tests/web/browser.rs"]
 mod browser;
@@ -19,11 +19,11 @@ const A: &str = "127.0.19.1";
 const B: &str = "127.0.19.2";
 const SAN: &str = "127.0.19.3";
 const IQN: &str = "iqn.2026-01.com.example:page";
-/// What no answer may have, at the beginning of each secret.
+/// The prefix of every secret. No response may contain it.
 const SECRET: &str = "hush";
 
 struct San {
-    /// A, B and the storage.
+    /// Node A, node B and the storage host.
     rigs: [Rig; 3],
     peers: u16,
     witness: u16,
@@ -91,7 +91,7 @@ impl San {
     }
 }
 
-/// It runs where it was started, by the root of that node.
+/// The service's script. It records that it is running in a file under the node's root directory.
 const SCRIPT: &str = "#!/bin/sh\nf=${PLINTH_ROOT:?}/runs\ncase $1 in start) touch $f;; stop) rm -f $f;; *) test -e $f || exit 3;; esac\n";
 
 fn owner(all: &Value) -> Option<&str> {
@@ -99,7 +99,7 @@ fn owner(all: &Value) -> Option<&str> {
     service["owners"][0].as_str().filter(|_| service["state"] == "started")
 }
 
-/// Has an action planned, confirmed and ended; gives its plan and its job.
+/// Plans and confirms an action, then waits for it to finish. Returns the plan and the job.
 fn act(ann: &Browser, action: &Value) -> (Value, Value) {
     let plan = ann.post("plan", action).json();
     let token = json!({ "token": plan["token"] });
@@ -115,10 +115,10 @@ fn act_well(ann: &Browser, action: &Value) -> Value {
     plan
 }
 
-/// Explains all that can be, and sees that no secret is told.
+/// Requests every explanation that `value` offers, and asserts that none reveals a secret.
 fn explain_all(ann: &Browser, value: &Value, commands: &mut Vec<String>) {
     if let Some(topic) = value.get("explain").filter(|topic| topic.is_object()) {
-        // A part may be slow on a busy machine, and then it is not asked.
+        // On a busy host, a subsystem may respond slowly, in which case the server does not query it. Retry.
         let told = wait_for_value("an explanation", || {
             Some(ann.post("explain", topic)).filter(|told| !told.body.contains("no answer"))
         })
@@ -283,7 +283,7 @@ fn a_page_that_cannot_listen_leaves_the_node_running() {
     let degraded = rig.json(&["status"])["degraded"].to_string();
     assert!(degraded.contains("the page does not run") && degraded.contains("in use"), "{degraded}");
     drop(taken);
-    // A child that another test is starting keeps the listener until its exec.
+    // A child process of another test holds the listener until it execs.
     wait_for_value("the page", || {
         rig.signal("HUP");
         rig.try_run(&["web"]).status.success().then_some(())

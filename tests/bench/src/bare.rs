@@ -1,7 +1,9 @@
-//! The limit: a server that does nothing but what a target cannot do without. 48 bytes in (and the data of a write), the
-//! file read or written, 48 bytes and the data of a read out. One thread, one ring, sockets and file registered, all
-//! replies of a turn in one sendmsg. Writes go by a plain system call: ext4 takes no buffered write without the leave to
-//! block, so that the ring would hand each to a kernel thread, which costs several times as much. So do reads of tmpfs.
+//! The baseline: a server that does only the work that no target can avoid. It receives a 48-byte header (and the data of a
+//! write), reads or writes the file, and sends a 48-byte header (and the data of a read).
+//!
+//! It uses one thread and one io_uring with registered sockets and file, and sends all replies of a loop iteration in one
+//! sendmsg. Writes use a plain system call: ext4 does not support non-blocking buffered writes, so io_uring would pass each to a
+//! kernel thread at several times the cost. The same applies to reads from tmpfs.
 
 use std::fs::{File, OpenOptions};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -16,19 +18,19 @@ use block::Buf;
 use crate::files::Store;
 use crate::ring::{self, Message, Ring};
 
-/// Bytes of a request's and of a reply's header.
+/// Size of a request or reply header, in bytes.
 pub const HEADER: usize = 48;
-/// Requests in flight of one connection.
+/// Maximum number of requests in flight per connection.
 const DEPTH: usize = 128;
 const RX_BYTES: usize = 1 << 20;
 const IOVECS_MAX: usize = 512;
 
-/// What a request's first byte says.
+/// Opcode of a read. The opcode is the first byte of a request.
 pub const READ: u8 = 1;
-/// A write; its data follow.
+/// Opcode of a write. The data follows the header.
 pub const WRITE: u8 = 2;
 
-/// A request: operation, tag (4..8), offset (8..16) and length (16..20), little-endian.
+/// Encodes a request header: opcode, tag (4..8), offset (8..16) and length (16..20), little-endian.
 pub fn request(op: u8, tag: u32, offset: u64, len: u32) -> [u8; HEADER] {
     let mut h = [0; HEADER];
     h[0] = op;
@@ -38,7 +40,7 @@ pub fn request(op: u8, tag: u32, offset: u64, len: u32) -> [u8; HEADER] {
     h
 }
 
-/// Four bytes of a header.
+/// Reads the little-endian `u32` at offset `at` of a header.
 pub fn word(h: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([h[at], h[at + 1], h[at + 2], h[at + 3]])
 }
@@ -72,7 +74,7 @@ fn user_data(kind: u64, connection: usize, slot: usize) -> u64 {
     kind << 56 | (connection as u64) << 24 | slot as u64
 }
 
-/// Serves `connections` connections at `port` until all of them are closed.
+/// Accepts `connections` connections on `portal` and serves them until all are closed.
 pub fn serve(
     portal: SocketAddr,
     (file, store): (&Path, Store),
@@ -196,7 +198,7 @@ impl Server {
         Ok(())
     }
 
-    /// Starts every request that is there whole, and receives again.
+    /// Starts every request that has been fully received, then submits the next receive.
     fn parse(&mut self, c: usize) -> Result<()> {
         let connection = &mut self.connections[c];
         while connection.end - connection.start >= HEADER {
@@ -236,7 +238,7 @@ impl Server {
                 continue;
             }
             let entry = ring::read(0, &mut s.data[..len], offset, user_data(DISK, c, slot));
-            // SAFETY: the slot is neither free nor touched before the completion.
+            // SAFETY: the slot is neither freed nor accessed before the completion.
             unsafe { self.ring.push(&entry)? };
         }
         let connection = &self.connections[c];
@@ -246,7 +248,7 @@ impl Server {
         Ok(())
     }
 
-    /// One sendmsg for everything that is ready.
+    /// Sends all ready replies in one sendmsg.
     fn reply(&mut self, c: usize) -> Result<()> {
         let connection = &mut self.connections[c];
         if connection.ready.is_empty() || !connection.sending.is_empty() || !connection.open {

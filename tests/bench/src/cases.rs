@@ -1,4 +1,4 @@
-//! The cases of the table, and how one is run.
+//! The benchmark cases of the target's table, and the code that runs them.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -11,35 +11,35 @@ use crate::files::{UNIT_READ, UNIT_WRITE, UNITS_FIRST};
 use crate::load::{Load, Outcome, Pattern};
 use crate::server::{CLIENT_CORE, Kind, Places, Server, Setup};
 
-/// Who makes the load.
+/// The program that generates the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Client {
     /// libiscsi's `iscsi-perf`; reads only.
     IscsiPerf,
-    /// Ours, with so many sessions.
+    /// The built-in load generator, with this number of sessions.
     Ours(u32),
 }
 
-/// A line of the table.
+/// One benchmark case, which is a row of the table.
 #[derive(Clone, Copy, Debug)]
 pub struct Case {
-    /// For `--only` and the table.
+    /// The name used by `--only` and in the table.
     pub name: &'static str,
-    /// Who.
+    /// The load generator.
     pub client: Client,
-    /// What.
+    /// The I/O pattern.
     pub pattern: Pattern,
-    /// On what.
+    /// The backing store.
     pub store: Store,
-    /// Of the target.
+    /// The number of reactors in the target.
     pub reactors: u32,
-    /// Pages are lent.
+    /// Whether the target sends pages without copying them.
     pub zero_copy: bool,
-    /// The first unit.
+    /// The first LUN.
     pub unit: u32,
-    /// Units from there on that the sessions are spread over.
+    /// The number of LUNs, starting at `unit`, over which the sessions are spread.
     pub units: u32,
-    /// The bare ring may spin before it sleeps, as a target that is built for latency does.
+    /// How long the bare ring server may spin before it sleeps, as a latency-optimised target does.
     pub spin_us: u64,
 }
 
@@ -82,7 +82,7 @@ pub const CASES: &[Case] = &[
     reads("read-4k-qd1", Cache, 1, SMALL, 1),
     reads("read-256k", Cache, 1, LARGE, 8),
     Case { zero_copy: true, ..reads("read-256k-zero-copy", Cache, 1, LARGE, 8) },
-    // As many bytes as the 64 units have, so that caches are of no more use to one than to the other.
+    // The LUN is as large as the 64 LUNs together, so that caches help both cases equally.
     reads("read-4k-64x4", Cache, 64, SMALL, 4),
     Case { unit: UNITS_FIRST, units: 64, ..reads("read-4k-64x4-64luns", Cache, 64, SMALL, 4) },
     writes("write-4k-qd32", Cache, 1, SMALL, 32),
@@ -110,18 +110,19 @@ pub const CASES: &[Case] = &[
     Case { reactors: 2, units: 8, ..reads("two-null-4k-8x32-8luns", Null, 8, SMALL, 32) },
 ];
 
-/// One measured line.
+/// One measurement of a case on a server.
 #[derive(Clone, Debug)]
 pub struct Row {
-    /// Whose.
+    /// The server that was measured.
     pub kind: Kind,
-    /// Of which case.
+    /// The case that was run.
     pub case: Case,
-    /// What it gave.
+    /// The result.
     pub outcome: Outcome,
 }
 
-/// Servers take turns of this length, after a moment that does not count: what disturbs a machine for longer disturbs all of them.
+/// Servers alternate in time slices of this length, each after an unmeasured warm-up, so that a longer disturbance of the host
+/// affects all of them.
 const SLICE: Duration = Duration::from_millis(100);
 const WARM: Duration = Duration::from_millis(30);
 
@@ -175,7 +176,7 @@ pub fn run(case: &Case, kinds: &[Kind], places: &Places, time: Duration, profile
     Ok(rows)
 }
 
-/// The bare ring has one file: the large one stands for all of the small ones.
+/// Returns the only LUN of the bare ring server. The large file replaces all the small ones.
 fn bare_unit(case: &Case) -> u32 {
     if case.pattern.write { UNIT_WRITE } else { UNIT_READ }
 }
@@ -207,24 +208,24 @@ fn iscsi_perf(case: &Case, server: &Server, time: Duration) -> Result<Outcome> {
     })
 }
 
-/// What idle sessions cost.
+/// The cost of idle sessions.
 #[derive(Clone, Copy, Debug)]
 pub struct Idle {
-    /// Whose.
+    /// The server that was measured.
     pub kind: Kind,
-    /// How many.
+    /// The number of sessions.
     pub sessions: u32,
-    /// Units of the target.
+    /// The number of LUNs in the target.
     pub units: u32,
-    /// CPU time in a second, microseconds.
+    /// CPU time per second, in microseconds.
     pub cpu_us_a_second: f64,
-    /// Resident memory with them, bytes.
+    /// Resident memory with the sessions logged in, in bytes.
     pub resident: u64,
-    /// Resident memory before them, bytes.
+    /// Resident memory before the logins, in bytes.
     pub resident_before: u64,
 }
 
-/// Logs `count` sessions in, and watches them do nothing.
+/// Logs in `count` sessions and measures the server while they are idle.
 pub fn idle(kind: Kind, places: &Places, count: u32, units: u32) -> Result<Idle> {
     let server = Server::target(kind, places, Setup { store: Cache, units, reactors: 1, zero_copy: false })?;
     let resident_before = cpu::resident(server.pid())?;
@@ -242,7 +243,7 @@ pub fn idle(kind: Kind, places: &Places, count: u32, units: u32) -> Result<Idle>
     Ok(Idle { kind, sessions: count, units, cpu_us_a_second, resident, resident_before })
 }
 
-/// A `perf record` of a server, printed when it ends.
+/// A `perf record` of a server. The report is printed on drop.
 pub struct Profile {
     perf: std::process::Child,
     data: std::path::PathBuf,
@@ -252,7 +253,7 @@ pub struct Profile {
 impl Profile {
     fn start(server: &Server, time: Duration) -> Result<Self> {
         let data = std::env::temp_dir().join(format!("plinth-bench-{}.perf", server.pid()));
-        // Virtual machines often have no hardware counters: the clock is there always.
+        // Use the CPU clock, because virtual machines often have no hardware counters.
         let perf = Command::new("perf")
             .args([
                 "record",

@@ -1,4 +1,4 @@
-//! What a process used: CPU time, memory, and where it may run.
+//! CPU time, memory use and CPU affinity of processes.
 
 use std::fs;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 /// CPU time of all threads of a process since its start, at the scheduler's resolution.
 pub fn process_time(pid: u32) -> Result<Duration> {
     let mut clock: libc::clockid_t = 0;
-    // SAFETY: `clock` is a valid place for the result.
+    // SAFETY: `clock` is valid for writing the result.
     let rc = unsafe { libc::clock_getcpuclockid(pid as libc::pid_t, &mut clock) };
     if rc != 0 {
         return Err(std::io::Error::from_raw_os_error(rc)).context("clock_getcpuclockid");
@@ -23,26 +23,26 @@ pub fn thread_time() -> Result<Duration> {
 
 fn clock_time(clock: libc::clockid_t) -> Result<Duration> {
     let mut t = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `t` is a valid place for the result.
+    // SAFETY: `t` is valid for writing the result.
     if unsafe { libc::clock_gettime(clock, &mut t) } != 0 {
         return Err(std::io::Error::last_os_error()).context("clock_gettime");
     }
     Ok(Duration::new(t.tv_sec as u64, t.tv_nsec as u32))
 }
 
-/// Resident memory of a process, bytes.
+/// Resident memory of a process, in bytes.
 pub fn resident(pid: u32) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:")).context("no VmRSS")?;
     Ok(line.trim().trim_end_matches(" kB").trim().parse::<u64>()? * 1024)
 }
 
-/// The process, or the calling thread where `pid` is `None`, runs on this core alone.
+/// Pins the process, or the calling thread if `pid` is `None`, to one core.
 pub fn pin(pid: Option<u32>, core: usize) -> std::io::Result<()> {
     pin_to(pid, &[core])
 }
 
-/// The same with several cores.
+/// Pins the process, or the calling thread if `pid` is `None`, to a set of cores.
 pub fn pin_to(pid: Option<u32>, cores: &[usize]) -> std::io::Result<()> {
     let mut set = rustix::thread::CpuSet::new();
     cores.iter().for_each(|&core| set.set(core));
@@ -50,7 +50,7 @@ pub fn pin_to(pid: Option<u32>, cores: &[usize]) -> std::io::Result<()> {
     Ok(rustix::thread::sched_setaffinity(pid, &set)?)
 }
 
-/// The calling thread, and what it starts, runs where it likes again.
+/// Lets the calling thread, and anything that it starts later, run on all cores.
 pub fn unpin() -> Result<()> {
     let mut set = rustix::thread::CpuSet::new();
     let cores =
@@ -61,9 +61,9 @@ pub fn unpin() -> Result<()> {
 
 /// CPU time of the children that were waited for.
 pub fn children_time() -> Result<Duration> {
-    // SAFETY: a rusage of zeroes is a valid place for the result.
+    // SAFETY: all zeroes is a valid `rusage`.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
-    // SAFETY: `usage` is a valid place for the result.
+    // SAFETY: `usage` is valid for writing the result.
     if unsafe { libc::getrusage(libc::RUSAGE_CHILDREN, &mut usage) } != 0 {
         return Err(std::io::Error::last_os_error()).context("getrusage");
     }

@@ -1,4 +1,4 @@
-//! What stands behind the units of the target's table. A file is made when it is first needed.
+//! The backing files of the LUNs in the target benchmark. Each file is created on first use.
 
 use std::fs::File;
 use std::io::Write;
@@ -9,13 +9,13 @@ use anyhow::{Context, Result};
 use rustix::fs::Advice;
 use tempfile::TempDir;
 
-/// The unit that is read.
+/// The LUN used for reads.
 pub const UNIT_READ: u32 = 1;
-/// The unit that is written: 128 MiB.
+/// The LUN used for writes, of 128 MiB.
 pub const UNIT_WRITE: u32 = 2;
-/// The first of 64 units of 16 MiB.
+/// The first of 64 LUNs of 16 MiB each.
 pub const UNITS_FIRST: u32 = 3;
-/// All of them.
+/// The total number of LUNs.
 pub const UNITS: u32 = UNITS_FIRST + 63;
 
 /// What a unit is.
@@ -32,7 +32,7 @@ pub enum Store {
 }
 
 impl Store {
-    /// As `--store` has it.
+    /// Returns the value used with `--store`.
     pub fn name(self) -> &'static str {
         match self {
             Store::Cache => "cache",
@@ -42,7 +42,7 @@ impl Store {
         }
     }
 
-    /// tgtadm's.
+    /// Returns the tgtadm options for this store.
     pub fn options(self) -> &'static [&'static str] {
         match self {
             Store::Cache | Store::Tmpfs => &[],
@@ -52,7 +52,7 @@ impl Store {
     }
 }
 
-/// See the module.
+/// The backing files, on disk and in tmpfs.
 #[derive(Debug)]
 pub struct Files {
     on_disk: PathBuf,
@@ -61,13 +61,13 @@ pub struct Files {
 }
 
 impl Files {
-    /// The unit that is read has `mib`.
+    /// Creates the set of files. `mib` is the size of the LUN used for reads.
     pub fn new(dir: &Path, mib: u64) -> Result<Files> {
         let in_memory = tempfile::Builder::new().prefix("plinth-bench-").tempdir_in("/dev/shm");
         Ok(Files { on_disk: dir.to_owned(), in_memory: in_memory.context("a folder in /dev/shm")?, mib })
     }
 
-    /// Bytes of a unit; a null unit may have others.
+    /// Returns the size of a LUN in bytes. A null LUN may have a different size.
     pub fn size(&self, unit: u32) -> u64 {
         let mib = match unit {
             UNIT_READ => self.mib,
@@ -77,14 +77,14 @@ impl Files {
         mib << 20
     }
 
-    /// The file of a unit, as it is to be for a measurement.
+    /// Returns the backing file of a LUN, prepared for a measurement.
     pub fn of(&self, store: Store, unit: u32) -> Result<PathBuf> {
         let dir = if store == Store::Tmpfs { self.in_memory.path() } else { &self.on_disk };
         let path = dir.join(format!("{}-{unit}", store.name()));
         if !path.exists() {
             self.make(&path, store, unit)?;
         }
-        // A machine may give up pages that nobody has used for a while.
+        // Read the file again, because the host may evict pages that have not been used for a while.
         match store {
             Store::Cache if unit == UNIT_WRITE => read_page_by_page(&path)?,
             Store::Cache => drop(std::io::copy(&mut File::open(&path)?, &mut std::io::sink())?),
@@ -98,7 +98,7 @@ impl Files {
         let chunk: Vec<u8> = (0..1u32 << 20).map(|i| (i.wrapping_mul(0x9e37_79b9) >> 23) as u8).collect();
         let mut file = File::create_new(path)?;
         (0..mib).try_for_each(|_| file.write_all(&chunk))?;
-        // Else the kernel would write it back beside a measurement.
+        // Otherwise the kernel would write the file back during a measurement.
         file.sync_all()?;
         if store == Store::Direct || unit == UNIT_WRITE {
             rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
@@ -107,8 +107,9 @@ impl Files {
     }
 }
 
-/// As it was written, a file lies in the page cache in folios of up to 2 MiB, and each small write to one costs ext4 a walk over its 512
-/// buffers: tens of microseconds that belong to no server.
+/// Loads the file into the page cache one page at a time. A freshly written file is cached in folios of up to 2 MiB, and each
+/// small write to such a folio makes ext4 walk its 512 buffers. That costs tens of microseconds for which no server is
+/// responsible.
 fn read_page_by_page(path: &Path) -> Result<()> {
     let file = File::open(path)?;
     rustix::fs::fadvise(&file, 0, None, Advice::Random)?;

@@ -1,7 +1,7 @@
-//! Our initiator beside libiscsi's, and an attached unit beside a plain loop device.
+//! Compares Plinth's initiator with libiscsi, and an attached LUN with a plain loop device.
 //!
-//! Both clients run as processes of their own on the same core, against the same running target: what is compared is the CPU
-//! time that each has used when it has ended, its start and login included, for a request.
+//! Both clients run as separate processes on the same core, against the same running target. The metric is each client's total
+//! CPU time, including startup and login, per request.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -17,13 +17,13 @@ use crate::cpu;
 use crate::files::{Store, UNIT_READ};
 use crate::server::{CLIENT_CORE, Kind, Places, Server, Setup};
 
-/// What one client reached.
+/// The result of one client.
 struct Client {
     iops: f64,
     cpu_us: f64,
 }
 
-/// The tables: what it prints for docs/reference/performance.md.
+/// Runs the benchmark and prints the tables for docs/reference/performance.md.
 pub fn run(places: &Places, plinth: &Path, time: Duration, rounds: u32) -> Result<()> {
     println!("| 4 KiB random reads | client | IOPS | client CPU us/IO |\n|---|---|---:|---:|");
     let server = Server::target(
@@ -58,7 +58,7 @@ pub fn run(places: &Places, plinth: &Path, time: Duration, rounds: u32) -> Resul
     Ok(())
 }
 
-/// Runs a client to its end; its output and its CPU time.
+/// Runs a client to completion and returns its output and CPU time.
 fn client(command: &mut Command) -> Result<(String, Duration)> {
     let before = cpu::children_time()?;
     let out = command
@@ -92,7 +92,7 @@ fn iscsi_bench(plinth: &Path, url: &str, depth: u32, time: Duration) -> Result<C
     Ok(Client { iops: number("iops")?, cpu_us: used.as_secs_f64() * 1e6 / number("ios")? })
 }
 
-/// A block device with an ext4 file system; what keeps it is given back when it is dropped, the last first.
+/// A block device with a mounted ext4 file system. On drop, its resources are released in reverse order of setup.
 struct Device {
     name: &'static str,
     mount: PathBuf,
@@ -101,7 +101,7 @@ struct Device {
     _node: Option<(Node, Target)>,
 }
 
-/// A command that takes something away again.
+/// A cleanup command that runs on drop.
 struct Undo(Vec<String>);
 
 impl Drop for Undo {
@@ -133,7 +133,7 @@ impl Device {
         Ok(Self { name, mount, _mounted: Undo(undone.into()), _device: undo, _node: node })
     }
 
-    /// A loop device with direct IO on a file.
+    /// Creates a loop device with direct I/O on a file.
     fn plain(places: &Places) -> Result<Self> {
         let dir = places.dir.join("plain");
         std::fs::create_dir_all(&dir)?;
@@ -145,7 +145,7 @@ impl Device {
         Self::new("loop device on a file", Path::new(&path), &dir, undo, None)
     }
 
-    /// A unit of our target on such a file, attached by plinthd.
+    /// Creates a file-backed LUN on Plinth's target and attaches it through plinthd.
     fn attached(places: &Places) -> Result<Self> {
         let dir = places.dir.join("attached");
         std::fs::create_dir_all(&dir)?;
@@ -159,12 +159,12 @@ impl Device {
         let node = Node::start(&programs, &dir.join("node"), None)?;
         node.record(IQN, &portal, &[])?;
         let disk = node.login(IQN, &portal)?.pop().context("no disk is attached")?;
-        // The node gives the device back by itself.
+        // The node detaches the device itself.
         Self::new("attached unit of our tgtd", &disk.device, &dir, Undo(Vec::new()), Some((node, target)))
     }
 
     fn measure(&self, time: Duration) -> Result<()> {
-        // Written once, so that what is measured allocates nothing.
+        // Write the whole file first, so that the measured I/O allocates no blocks.
         self.fio("write", "1m", time, true)?;
         for kind in ["randread", "randwrite"] {
             let before = busy()?;
@@ -200,7 +200,7 @@ impl Device {
     }
 }
 
-/// What all processors together have done since the machine's start.
+/// Returns the total busy time of all CPUs since boot.
 fn busy() -> Result<Duration> {
     let text = std::fs::read_to_string("/proc/stat")?;
     let line = text.lines().next().context("/proc/stat is empty")?;

@@ -1,6 +1,8 @@
-//! The load generator: sessions of any wire on one thread and one ring, each with a fixed number of commands in flight.
-//! It is built to cost little: data received are looked at no further than their length, data sent come from one
-//! pattern, and the clock is read once a turn.
+//! The load generator. It runs sessions of any wire protocol on one thread and one io_uring, each with a fixed number of commands
+//! in flight.
+//!
+//! To keep its own cost low, it checks only the length of received data, sends all data from one pattern buffer, and reads the
+//! clock once per loop iteration.
 
 use std::net::TcpStream;
 use std::os::fd::AsRawFd;
@@ -11,24 +13,24 @@ use anyhow::{Context, Result, bail};
 use crate::cpu;
 use crate::ring::{self, Message, Ring};
 
-/// What is asked of each session.
+/// The I/O pattern of each session.
 #[derive(Clone, Copy, Debug)]
 pub struct Pattern {
-    /// Writes instead of reads.
+    /// Whether to write instead of read.
     pub write: bool,
-    /// Random places instead of one after the other.
+    /// Whether offsets are random instead of sequential.
     pub random: bool,
-    /// Bytes of each command.
+    /// The size of each command, in bytes.
     pub bytes: u32,
-    /// Commands in flight of each session.
+    /// The number of commands in flight per session.
     pub depth: u32,
 }
 
-/// What is to be sent: headers from an arena, data from the pattern.
+/// Pending output: headers in an arena, and data from the pattern buffer.
 #[derive(Default)]
 pub struct Out {
     headers: Vec<u8>,
-    /// Bytes of headers up to here, then so many of data.
+    /// Pairs of an end offset in `headers` and the number of data bytes that follow it.
     pieces: Vec<(usize, usize)>,
 }
 
@@ -51,45 +53,45 @@ impl Out {
     }
 }
 
-/// How the commands look on the wire.
+/// A wire protocol for commands and replies.
 pub trait Wire {
     /// Appends command `tag`.
     fn command(&mut self, out: &mut Out, pattern: &Pattern, tag: u32, offset: u64);
-    /// Takes a reply's header: the bytes of data that follow it, and the command that it ends.
+    /// Parses a reply header. Returns the number of data bytes that follow, and the tag of the command that it completes, if any.
     fn reply(&mut self, out: &mut Out, header: &[u8; 48]) -> Result<(usize, Option<u32>)>;
-    /// How many more commands the other side takes now.
+    /// Returns how many more commands the server currently accepts.
     fn window(&self) -> u32 {
         u32::MAX
     }
 }
 
-/// What a run gave.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// Commands that ended within the measured time.
+    /// The number of commands that completed within the measured time.
     pub count: u64,
     /// The measured time.
     pub wall: Duration,
-    /// The server's CPU time in it.
+    /// The server's CPU time during the measurement.
     pub server: Duration,
-    /// This thread's CPU time in it.
+    /// This thread's CPU time during the measurement.
     pub client: Duration,
-    /// Latencies in microseconds: median, 99 %, 99.9 %.
+    /// Latencies in microseconds: median, 99th and 99.9th percentile.
     pub latency_us: [u32; 3],
 }
 
 impl Outcome {
-    /// Commands a second.
+    /// Commands per second.
     pub fn iops(&self) -> f64 {
         self.count as f64 / self.wall.as_secs_f64()
     }
 
-    /// The server's CPU time for a command, microseconds.
+    /// The server's CPU time per command, in microseconds.
     pub fn cpu_us(&self) -> f64 {
         self.server.as_secs_f64() * 1e6 / self.count.max(1) as f64
     }
 
-    /// The client's CPU time for a command, microseconds.
+    /// The client's CPU time per command, in microseconds.
     pub fn client_us(&self) -> f64 {
         self.client.as_secs_f64() * 1e6 / self.count.max(1) as f64
     }
@@ -101,9 +103,9 @@ struct Session {
     size: u64,
     rx: Vec<u8>,
     have: usize,
-    /// Bytes of data that are still to come and of no interest.
+    /// The number of data bytes that remain to be received and discarded.
     skip: usize,
-    /// The receive in flight throws its bytes away.
+    /// Whether the receive in flight discards its data.
     dropping: bool,
     out: Out,
     flying: Out,
@@ -114,7 +116,7 @@ struct Session {
     next: u64,
 }
 
-/// Received data of at least so many bytes are dropped by the kernel without a copy.
+/// The kernel discards received data of at least this size without copying it.
 const DROP_MIN: usize = 32 * 1024;
 const LATENCIES: usize = 200_000;
 
@@ -132,7 +134,8 @@ pub struct Load {
 }
 
 impl Load {
-    /// Sessions over sockets that are logged in already, each on a unit of so many bytes.
+    /// Creates a load from sessions that are already logged in. Each is given as its socket, its protocol and its LUN's size in
+    /// bytes.
     pub fn new(
         sessions: Vec<(TcpStream, Box<dyn Wire>, u64)>,
         pattern: Pattern,
@@ -173,7 +176,7 @@ impl Load {
         })
     }
 
-    /// Runs for `warm` and then, measured, for `time`. The sessions are closed afterwards.
+    /// Warms up for `warm`, measures for `time`, and closes the sessions.
     pub fn run(mut self, warm: Duration, time: Duration) -> Result<Outcome> {
         self.start()?;
         self.measure(warm, time)
@@ -184,7 +187,7 @@ impl Load {
         (0..self.sessions.len()).try_for_each(|s| self.receive(s).and_then(|()| self.fill(s)))
     }
 
-    /// Goes on for `warm` and then, measured, for `time`. Until the next call, answers wait.
+    /// Warms up for `warm`, then measures for `time`. Outstanding replies are not processed until the next call.
     pub fn measure(&mut self, warm: Duration, time: Duration) -> Result<Outcome> {
         self.turns(Instant::now() + warm)?;
         self.count = 0;
@@ -246,7 +249,7 @@ impl Load {
             (session.have..session.rx.len(), 0)
         };
         let entry = ring::recv(s as u32, &mut session.rx[range], flags, (s as u64) << 1);
-        // SAFETY: the session's buffer stays until the ring, which is dropped first, has no use for it.
+        // SAFETY: the session's buffer stays valid as long as the ring can use it, because the ring is dropped first.
         unsafe { self.ring.push(&entry)? };
         Ok(())
     }
@@ -281,7 +284,7 @@ impl Load {
         Ok(())
     }
 
-    /// Starts as many commands as there may be, and sends.
+    /// Queues as many commands as the depth and the window allow, and sends them.
     fn fill(&mut self, s: usize) -> Result<()> {
         let session = &mut self.sessions[s];
         if session.sending {
@@ -332,7 +335,7 @@ impl Drop for Load {
         for s in &self.sessions {
             let _ = s.socket.shutdown(std::net::Shutdown::Both);
         }
-        // The kernel is done with the buffers when every receive and send has come back.
+        // The kernel has finished with the buffers once every receive and send has completed.
         let mut left: usize = self.sessions.iter().map(|s| 1 + usize::from(s.sending)).sum();
         let end = Instant::now() + Duration::from_secs(2);
         while left > 0 && Instant::now() < end {

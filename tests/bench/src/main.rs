@@ -1,4 +1,4 @@
-//! The bench: ours, stock tgt and a bare ring server, side by side in one run.
+//! Benchmarks Plinth, stock tgt and a bare io_uring server side by side in one run.
 //!
 //! ```text
 //!   core 0: the server, one at a time            core 1: the client
@@ -6,10 +6,10 @@
 //!                └── a file in the page cache, in tmpfs, with O_DIRECT, or none
 //! ```
 //!
-//! What is compared is the server's CPU time for a command, from the process's CPU clock: that changes little when
-//! something else wants the cores, unlike the time on the wall. It prints markdown for docs/reference/performance.md.
+//! The metric is the server's CPU time per command, from the process's CPU clock. Unlike wall-clock time, it changes little when
+//! other processes compete for the cores. The output is Markdown for docs/reference/performance.md.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
-// The bench speaks io_uring directly: the bare ring is the limit that the reactor is measured against.
+// The benchmark uses io_uring directly, because the bare ring server is the baseline for the reactor.
 #![allow(unsafe_code)]
 
 mod bare;
@@ -118,11 +118,11 @@ impl Arguments {
         self.server.is_empty() || self.server.iter().any(|s| kind.name().starts_with(s.as_str()))
     }
 
-    /// Our binary.
+    /// Returns the path of the Plinth binary.
     fn ours(&self) -> Result<PathBuf> {
         let beside = std::env::current_exe()?.with_file_name("plinth");
         let ours = self.plinth.clone().or(beside.exists().then_some(beside));
-        // It is started from other folders, too.
+        // The path must be absolute, because the binary is also started from other directories.
         let ours = ours.context("our binary is not built: cargo build --release -p plinth")?;
         std::path::absolute(ours).context("--plinth")
     }
@@ -181,7 +181,7 @@ fn main() -> Result<()> {
     table(&arguments, &places)
 }
 
-/// The target's table.
+/// Runs the target benchmark and prints its table.
 fn table(arguments: &Arguments, places: &Places) -> Result<()> {
     let is_there = |kind: &Kind| *kind == Kind::Bare || places.programs.contains_key(kind);
     let kinds: Vec<Kind> =
@@ -208,7 +208,7 @@ fn table(arguments: &Arguments, places: &Places) -> Result<()> {
     Ok(())
 }
 
-/// A thousand sessions are a thousand sockets here and there.
+/// Raises the open file limit, because a thousand sessions need a thousand sockets in both the client and the server.
 fn raise_files_limit() -> Result<()> {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);

@@ -1,10 +1,10 @@
-//! RHCS, heartbeat and pacemaker.
+//! Tests for importing RHCS, Heartbeat and Pacemaker configurations.
 
 use crate::{Machine, has, sample};
 
 const CONF: &str = "/etc/cluster/cluster.conf";
 
-/// What is said, and what is written.
+/// Imports `texts` and returns the command's output and the resulting cluster.conf.
 fn cluster(texts: &[&str], code: i32) -> (String, String) {
     let m = Machine::new();
     (m.import(texts, code), m.text(CONF))

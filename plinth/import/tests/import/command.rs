@@ -1,4 +1,4 @@
-//! What holds for all kinds.
+//! Tests of behaviour that is common to all source formats.
 
 use std::os::unix::fs::PermissionsExt;
 

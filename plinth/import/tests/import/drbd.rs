@@ -1,4 +1,4 @@
-//! drbd.conf, and metadata of each kind.
+//! Tests for importing drbd.conf with each kind of on-disk metadata.
 
 use replicator_ondisk::{Flags, Layout, Place, Stripes, Superblock};
 
@@ -6,7 +6,8 @@ use crate::{Machine, has, sample};
 
 const BYTES: usize = 1 << 20;
 
-/// What is said of a disk whose superblock is changed by `edit`, which the import has to leave as it is.
+/// Returns the import's output for a disk whose superblock `edit` has modified. Asserts that the import leaves the disk
+/// unchanged.
 fn said_of(m: &Machine, edit: impl FnOnce(&mut [u8]), code: i32) -> String {
     let layout = Layout::new(Place::Internal, BYTES as u64, Stripes::default()).unwrap();
     let flags = Flags::CONSISTENT.with(Flags::WAS_UP_TO_DATE, true).with(Flags::LOG_CLEAN, true);

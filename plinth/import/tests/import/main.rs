@@ -1,4 +1,4 @@
-//! `plinth import` below roots of its own.
+//! Tests of `plinth import`, each under its own temporary root directory.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 mod clusters;
@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use base::Root;
 use tool::Terminal;
 
-/// A sample. Each password in them has `SECRET` in it.
+/// Reads a sample file. Every password in the samples contains `SECRET`.
 fn sample(name: &str) -> String {
     std::fs::read_to_string(format!("{}/tests/import/samples/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
 }
@@ -38,7 +38,7 @@ impl Machine {
         std::fs::read_to_string(self.path(place)).unwrap()
     }
 
-    /// Its exit code, and all that it says.
+    /// Runs `plinth import` and returns its exit code and combined output.
     fn answer(&self, input: &str, args: &[&str]) -> (i32, String) {
         let args: Vec<String> = ["import"].iter().chain(args).map(|arg| (*arg).into()).collect();
         let (code, out, err) = Terminal::capture(&Root::new(self.0.path()), input, |t| {
@@ -50,7 +50,7 @@ impl Machine {
         (code, said)
     }
 
-    /// Imports `texts`, and a second time, which has to change nothing; what it said.
+    /// Imports `texts` twice and asserts that the second run changes nothing. Returns the output of the first run.
     fn import(&self, texts: &[&str], code: i32) -> String {
         let files: Vec<String> =
             texts.iter().enumerate().map(|(at, text)| self.put(&format!("/given/{at}"), text)).collect();

@@ -1,4 +1,4 @@
-//! LIO and tgt.
+//! Tests for importing LIO and tgt configurations.
 
 use crate::{Machine, has, sample};
 

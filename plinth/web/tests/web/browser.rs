@@ -1,4 +1,4 @@
-//! A client of the page, as plain as can be. The tests of the node daemon have it, too.
+//! A minimal HTTP client for the web UI. The node daemon's tests also use it.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -22,7 +22,7 @@ impl Answer {
         value.unwrap_or_else(|| panic!("no {name} in {self:?}"))
     }
 
-    /// Of an answer that is no refusal.
+    /// Asserts that the status is 200 and parses the body.
     pub fn json(&self) -> Value {
         assert_eq!(self.status, 200, "{}", self.body);
         serde_json::from_str(&self.body).unwrap()
@@ -42,7 +42,7 @@ impl Browser {
         Browser { address: host.parse().unwrap(), headers }
     }
 
-    /// The same with another header.
+    /// Returns a copy of the client with a header added or replaced.
     pub fn with(&self, name: &'static str, value: &str) -> Browser {
         let mut other = self.clone();
         other.headers.retain(|header| header.0 != name);
@@ -56,7 +56,7 @@ impl Browser {
         stream
     }
 
-    /// None where the connection is closed without an answer.
+    /// Sends a request over `stream`. Returns `None` if the connection closes without a response.
     pub fn over(&self, mut stream: impl Read + Write, request: &str, body: &str) -> Option<Answer> {
         let headers: String =
             self.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
@@ -66,7 +66,7 @@ impl Browser {
         );
         stream.write_all(text.as_bytes()).ok()?;
         let mut said = Vec::new();
-        // A refusal may be followed by a reset.
+        // The server may reset the connection after rejecting a request.
         let _ = stream.read_to_end(&mut said);
         let said = String::from_utf8_lossy(&said);
         let (head, body) = said.split_once("\r\n\r\n")?;
@@ -92,13 +92,13 @@ impl Browser {
             .with("Cookie", &format!("other=ä; {}", answer.header("set-cookie").split(';').next().unwrap()))
     }
 
-    /// Asks for `what` until the answer `is` as wanted.
+    /// Polls `what` until the response satisfies `is`.
     pub fn until(&self, what: &str, is: impl Fn(&Value) -> bool) -> Value {
         wait_for_state(what, || self.get(what).json(), is)
     }
 }
 
-/// The one of a list whose `field` has `text` in it; null where there is none.
+/// Returns the first element of `list` whose `field` contains `text`, or null if there is none.
 pub fn find<'v>(list: &'v Value, field: &str, text: &str) -> &'v Value {
     let found = list
         .as_array()

@@ -1,4 +1,4 @@
-//! Who gets in, and how.
+//! Tests of authentication and access control.
 
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -139,7 +139,7 @@ fn slow_callers_are_dropped_and_keep_nobody_out_for_long() {
     assert_eq!(stranger.send("GET /", "").status, 200);
 }
 
-/// A login by a client that trusts `certificate` alone.
+/// Logs in over TLS, trusting only `certificate`.
 fn login_with_tls(browser: &Browser, certificate: CertificateDer<'static>) -> Answer {
     let mut trusted = rustls::RootCertStore::empty();
     trusted.add(certificate).unwrap();

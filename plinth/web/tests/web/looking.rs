@@ -1,4 +1,4 @@
-//! What looking costs, and what is seen of parts and machines that do not answer.
+//! Tests the cost of polling, and how the web UI shows subsystems and hosts that do not respond.
 
 use std::net::{SocketAddr, TcpListener};
 
@@ -75,7 +75,7 @@ fn conf(name: &str, node: &str, storages: &str) -> String {
 
 #[test]
 fn machines_tell_who_has_their_key_and_the_silent_hold_nothing_up() {
-    // It takes connections, and says nothing.
+    // This listener accepts connections but never responds.
     let mute = TcpListener::bind("127.0.18.5:0").unwrap();
     let at = |last: u8| Some(SocketAddr::from(([127, 0, 18, last], mute.local_addr().unwrap().port())));
     let [mut node, mut storage, mut stranger, mut neighbour] = [(); 4].map(|()| Machine::new());
@@ -109,7 +109,7 @@ fn machines_tell_who_has_their_key_and_the_silent_hold_nothing_up() {
     assert_eq!(explain("127.0.18.2").json()["text"], "status\n");
     assert_eq!(explain("127.0.18.3").status, 503);
     assert!(explain("127.0.18.4").body.contains("no node of that cluster"));
-    // Also who is connected learns nothing once the key is gone.
+    // After the key is removed, even a peer that is already connected receives no more status.
     std::fs::remove_file(neighbour.folder.path("/etc/cluster/keys/own")).unwrap();
     ann.until("overview", |all| says(all, "127.0.18.4", "no key of own") && !has_target(all, "127.0.18.4"));
 

@@ -1,4 +1,5 @@
-//! The server on a node that is only a control socket. With real daemons: plinth/tests/node/web.rs.
+//! Tests the web server against a mock node that consists only of a control socket. See plinth/tests/node/web.rs for tests with
+//! real daemons.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 mod browser;

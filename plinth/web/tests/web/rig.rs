@@ -1,4 +1,4 @@
-//! A machine with a page, whose node has one target and nothing else.
+//! Test fixture: a host with a web server, whose mock node has only one target.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,12 +11,12 @@ use world::Folder;
 
 use crate::browser::{Browser, PASSWORD};
 
-/// In the place of each command: it says what it was called with.
+/// Replaces every command, so that the output shows the arguments.
 const ECHO: &str = "/bin/echo";
 
 #[derive(Default)]
 pub struct Node {
-    /// How often each operation was asked for.
+    /// The number of requests for each operation.
     asked: Mutex<BTreeMap<String, u64>>,
     hanging: Mutex<Vec<&'static str>>,
     changed: Condvar,
@@ -27,7 +27,7 @@ impl Node {
         self.asked.lock().unwrap().get(op).copied().unwrap_or(0)
     }
 
-    /// These are not answered from now on, and all others are.
+    /// Makes `operations` hang from now on, and lets all other operations reply.
     pub fn hang(&self, operations: &[&'static str]) {
         *self.hanging.lock().unwrap() = operations.to_vec();
         self.changed.notify_all();
@@ -58,7 +58,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// With the user ann, and without a page yet.
+    /// Creates a host with the user ann. The web server is not started yet.
     pub fn new() -> Machine {
         let (folder, node) = (Folder::new(), Arc::<Node>::default());
         let control =
@@ -79,7 +79,7 @@ impl Machine {
         self.try_serve("0", None).unwrap()
     }
 
-    /// `plinth web`
+    /// Runs `plinth web`.
     pub fn web(&self, line: &str, input: &str) -> (i32, String, String) {
         let words: Vec<String> =
             ["web"].into_iter().chain(line.split_whitespace()).map(str::to_owned).collect();

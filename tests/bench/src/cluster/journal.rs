@@ -1,4 +1,4 @@
-//! A daemon, and the lines that it prints with the time at which each of them came: the same clock for all daemons.
+//! Runs a daemon and timestamps each line of its output on arrival, so that all daemons are timed by the same clock.
 
 use std::fmt::Write;
 use std::io::{BufRead, BufReader, Read};
@@ -32,14 +32,14 @@ impl Lines {
     }
 }
 
-/// A daemon that runs; dropped, it is killed.
+/// A running daemon and its output. The daemon is killed on drop.
 pub struct Journal {
     child: Child,
     lines: Arc<Lines>,
 }
 
 impl Journal {
-    /// Starts it.
+    /// Starts the daemon and captures its output.
     pub fn start(command: &mut Command) -> Result<Journal> {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().with_context(|| format!("cannot start {command:?}"))?;
@@ -50,7 +50,7 @@ impl Journal {
         Ok(Journal { child, lines })
     }
 
-    /// SIGKILL. The time is that before the signal.
+    /// Sends SIGKILL and returns the time just before the signal.
     pub fn kill(&mut self) -> Result<Instant> {
         let now = Instant::now();
         self.child.kill()?;
@@ -58,12 +58,12 @@ impl Journal {
         Ok(now)
     }
 
-    /// The last line that `wanted` takes.
+    /// Returns the last line that matches `wanted`.
     pub fn last(&self, wanted: impl Fn(&str) -> bool) -> Option<String> {
         self.lines.lock().iter().rev().find(|(_, line)| wanted(line)).map(|(_, line)| line.clone())
     }
 
-    /// What it printed since then, each line with the milliseconds after it.
+    /// Returns the output after `since`. Each line is prefixed with its offset from `since` in milliseconds.
     pub fn since(&self, since: Instant) -> String {
         let mut text = String::new();
         for (at, line) in self.lines.lock().iter().filter(|(at, _)| *at >= since) {
@@ -72,7 +72,7 @@ impl Journal {
         text
     }
 
-    /// When the first line after `since` came that `wanted` takes; waits for it.
+    /// Waits for the first line after `since` that matches `wanted`, and returns its arrival time.
     pub fn first(
         &self,
         since: Instant,
@@ -99,7 +99,7 @@ impl Journal {
 
 impl Drop for Journal {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The daemon may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

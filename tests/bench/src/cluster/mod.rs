@@ -1,8 +1,9 @@
-//! From the crash of a node to a view without it: Plinth beside corosync, each with its defaults, by the same kill.
+//! Measures the time from a node's crash to a view without that node. Plinth and Corosync both use their defaults and are killed
+//! in the same way.
 //!
-//! Each node is a daemon in a network namespace of its own, around one switch. One of them gets SIGKILL; what counts is the time
-//! until the last of the others says that it has a new view, on the clock of this program. Each node has its turn, and the moment
-//! differs, so that no timer of the daemons is met at the same place again.
+//! Each node is a daemon in its own network namespace, and all are connected to one switch. One daemon gets SIGKILL. The result
+//! is the time, on this program's clock, until the last survivor reports a new view. The victim rotates, and the time of the kill
+//! varies so that it hits the daemons' timers at different phases.
 
 mod journal;
 mod nodes;
@@ -15,7 +16,7 @@ use interop::star::Star;
 
 use nodes::{Cluster, Kind};
 
-/// After all are well, at least so long passes before the next kill.
+/// The minimum time between all nodes being healthy and the next kill.
 const REST: Duration = Duration::from_secs(1);
 
 /// What is measured.
@@ -32,7 +33,7 @@ pub struct Wishes {
     of: Vec<Kind>,
 }
 
-/// Measures, and prints the table for docs/reference/performance.md.
+/// Runs the benchmark and prints the table for docs/reference/performance.md.
 pub fn run(wishes: &Wishes, plinth: &Path, dir: &Path) -> Result<()> {
     let most = wishes.nodes.iter().copied().max().context("--nodes names no cluster")?;
     ensure!(wishes.nodes.iter().all(|n| (3..=16).contains(n)), "a cluster of --nodes has 3 to 16");
@@ -69,7 +70,7 @@ pub fn run(wishes: &Wishes, plinth: &Path, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A part of a second that differs from run to run, and is spread evenly over all of them.
+/// Returns a fraction of a second that differs for each run and is evenly distributed over all runs.
 fn moment(run: u32) -> Duration {
     let golden = 0.618_033_988_75;
     Duration::from_secs_f64((f64::from(run) * golden).fract())

@@ -1,4 +1,4 @@
-//! The two kinds of clusters: how a node is started with its defaults, when it is well, and by which words it tells of a view.
+//! Plinth and Corosync clusters: starting a node with its defaults, checking its health, and recognising a new view in its log.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -12,9 +12,9 @@ use testkit::wait::until;
 
 use super::journal::Journal;
 
-/// How long anything may take that has to happen.
+/// Timeout for every expected event.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The program of the other side.
+/// The program that Plinth is compared with.
 const COROSYNC: &str = "corosync";
 
 /// Whose cluster it is.
@@ -24,7 +24,7 @@ pub enum Kind {
     Corosync,
 }
 
-/// A cluster that runs.
+/// A running cluster.
 pub struct Cluster<'a> {
     kind: Kind,
     star: &'a Star,
@@ -33,7 +33,7 @@ pub struct Cluster<'a> {
     nodes: Vec<Journal>,
 }
 
-/// Debian's /etc/corosync/corosync.conf, with the nodes that there are, and the log on standard error.
+/// Returns Debian's /etc/corosync/corosync.conf, adapted to list the nodes and to log to standard error.
 fn corosync_conf(dir: &Path, nodes: u8) -> String {
     let mut text = format!(
         "system {{\n  state_dir: {}\n}}\ntotem {{\n  version: 2\n  cluster_name: bench\n  crypto_cipher: none\n  \
@@ -52,7 +52,7 @@ fn corosync_conf(dir: &Path, nodes: u8) -> String {
 }
 
 impl<'a> Cluster<'a> {
-    /// Starts so many nodes with their files in `dir`, and waits until all of them are well.
+    /// Starts `nodes` nodes with their files in `dir`, and waits until all are healthy.
     pub fn start(kind: Kind, star: &'a Star, plinth: &'a Path, dir: &Path, nodes: u8) -> Result<Cluster<'a>> {
         let mut cluster = Cluster { kind, star, plinth, dir: dir.to_owned(), nodes: Vec::new() };
         for id in 1..=nodes {
@@ -98,7 +98,7 @@ impl<'a> Cluster<'a> {
 
     fn launch(&self, id: u8) -> Result<Journal> {
         let home = self.home(id);
-        // nsenter becomes the program, so that the process that is killed is the daemon.
+        // nsenter execs the program, so the process that is killed is the daemon itself.
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.star.namespace(Host(id))));
         match self.kind {
@@ -114,7 +114,7 @@ impl<'a> Cluster<'a> {
         Journal::start(&mut command)
     }
 
-    /// Waits until each node sees all of them.
+    /// Waits until every node sees all nodes.
     pub fn settle(&self) -> Result<()> {
         (1..).zip(&self.nodes).try_for_each(|(id, node)| {
             until(PATIENCE, &format!("node {id} of {:?} sees all others", self.kind), || {
@@ -137,7 +137,8 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Kills a node; the time until the last of the others has a view without it. Then it is started again, and all are well.
+    /// Kills a node and returns the time until the last survivor has a view without it. Before returning, restarts the node and
+    /// waits until all nodes are healthy.
     pub fn lose(&mut self, id: u8) -> Result<Duration> {
         let index = usize::from(id) - 1;
         let killed = self.nodes[index].kill()?;
@@ -146,7 +147,7 @@ impl<'a> Cluster<'a> {
             let seen = node.first(killed, PATIENCE, "a new view", |line| self.tells_of_view(line))?;
             last = last.max(seen);
         }
-        // What took so long?
+        // If the budget was exceeded, print the logs to show why.
         if self.budget().is_ok_and(|budget| last - killed > budget) {
             for (id, node) in (1..).zip(&self.nodes).filter(|(other, _)| *other != id) {
                 eprint!("later than the limit: node {id}, by ms since the kill:\n{}", node.since(killed));
@@ -164,7 +165,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// How long that takes at most, by what the daemons themselves print; corosync does so when it has lost a node.
+    /// Returns the failover budget, according to the daemons' logs. Corosync logs its timeouts only after it has lost a node.
     pub fn budget(&self) -> Result<Duration> {
         let number = |text: &str, before: &str| -> Option<u64> {
             let digits = text.split_once(before)?.1.split(|c: char| !c.is_ascii_digit()).next()?;
@@ -185,7 +186,7 @@ impl<'a> Cluster<'a> {
         ms.map(Duration::from_millis).with_context(|| format!("no time in {line:?}"))
     }
 
-    /// Its name and version.
+    /// Returns the cluster software's name and version.
     pub fn name(&self) -> Result<String> {
         let (program, first) = match self.kind {
             Kind::Plinth => (self.plinth, "--version"),

@@ -1,9 +1,9 @@
-//! From the crash of a target's node to the first write that another node acknowledges, and what a clean move costs: ours beside
-//! corosync, pacemaker and tgt.
+//! Measures the time from the crash of a target's node to the first write that another node acknowledges, and the cost of a clean
+//! move. Compares Plinth with Corosync, Pacemaker and tgt.
 //!
-//! Each machine is a network namespace. One writer makes synchronous writes of 4 KiB, through our initiator with its defaults. What counts
-//! of a crash is the time from the kill to the end of the write that waited longest; of a move, how long that write took. The steps in
-//! between are read from the log of the node that takes over.
+//! Each host is a network namespace. One writer issues synchronous 4 KiB writes through Plinth's initiator with default settings.
+//! For a crash, the result is the time from the kill to the completion of the slowest write. For a move, it is the latency of
+//! that write. The intermediate steps are read from the log of the node that takes over.
 
 mod ours;
 mod peer;
@@ -25,7 +25,7 @@ use tables::{STEPS, Took};
 use writer::Writer;
 
 const DISK_BYTES: u64 = 64 << 20;
-/// The session is well for so long before each accident, and a part of that again.
+/// The session is healthy for this long, plus a varying fraction of it, before each crash or move.
 const REST: Duration = Duration::from_millis(600);
 
 /// What happens to the node that has the target.
@@ -91,32 +91,32 @@ pub struct Wishes {
     init: String,
 }
 
-/// Nodes 1 and 2 with a target, and a machine with our initiator.
+/// A cluster under test: nodes 1 and 2 with a target, and a host with Plinth's initiator.
 trait Subject {
-    /// Its programs.
+    /// Returns the names and versions of the cluster's programs.
     fn versions(&self) -> Result<String>;
-    /// Logs the initiator in; gives the block device.
+    /// Logs the initiator in and returns the block device.
     fn log_in(&self) -> Result<PathBuf>;
-    /// Waits until either node could have the target and nothing is under way; gives the one that has it.
+    /// Waits until both nodes are able to run the target and the cluster is idle. Returns the node that runs the target.
     fn well(&self) -> Result<u8>;
-    /// The same before a crash.
+    /// Like `well`, but called before a crash to choose the victim.
     fn victim(&self) -> Result<u8> {
         self.well()
     }
     fn crash(&mut self, id: u8, accident: Accident) -> Result<()>;
-    /// Returns when the target is there.
+    /// Moves the target to node `id` and waits until it runs there.
     fn move_to(&self, id: u8) -> Result<()>;
-    /// Waits until the node has the target; gives what it has logged since then.
+    /// Waits until node `id` runs the target. Returns the node's log lines after `since`.
     fn takes_over(&self, id: u8, since: Duration) -> Result<Vec<Line>>;
-    /// By which words that log tells of the end of each of [`STEPS`] but the last.
+    /// Returns the log text that marks the end of each of [`STEPS`] except the last.
     fn ends_of_steps(&self) -> [&'static str; 4];
-    /// Starts a node again after its crash.
+    /// Restarts a node after its crash.
     fn revive(&mut self, id: u8, accident: Accident) -> Result<()>;
-    /// The end of both nodes' logs.
+    /// Returns the tail of both nodes' logs.
     fn logs(&self) -> String;
 }
 
-/// What is known so far.
+/// The results collected so far.
 #[derive(Default)]
 struct Results {
     runs: Vec<Took>,
@@ -124,7 +124,8 @@ struct Results {
     budget: Option<FailoverBudget>,
 }
 
-/// Measures, and prints the tables for docs/reference/performance.md. A subject that fails does not cost what was measured, nor the others' turn.
+/// Runs the benchmark and prints the tables for docs/reference/performance.md. If one cluster fails, its results so far are kept
+/// and the other clusters still run.
 pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
     testkit::interrupt::catch()?;
     let programs = Programs::locate(Kind::Ours, dir)?;
@@ -183,7 +184,7 @@ fn subject(
     writer.end()
 }
 
-/// One accident: how long it took as a whole, and each step of a crash.
+/// Runs one crash or move. Returns the total time and, for a crash, the time of each step.
 fn once(
     subject: &mut dyn Subject,
     writer: &Writer,
@@ -192,7 +193,7 @@ fn once(
 ) -> Result<(Duration, Vec<Duration>)> {
     let owner = if accident == Accident::Move { subject.well()? } else { subject.victim()? };
     let other = 3 - owner;
-    // Spread evenly, so that no timer of the daemons is met at the same place again.
+    // Spread the delay evenly, so that runs hit the daemons' timers at different phases.
     std::thread::sleep(REST + REST.mul_f64((f64::from(run) * 0.618_033_988_75).fract()));
     writer.forget()?;
     let began = now();
@@ -202,14 +203,14 @@ fn once(
         return Ok((to - from, Vec::new()));
     }
     subject.crash(owner, accident)?;
-    // Nobody takes the processor from the takeover by asking for it.
+    // Wait for the write first, because polling the cluster would take CPU time from the takeover.
     let (_, written) = writer.longest()?;
     let lines = subject.takes_over(other, began)?;
     let (mut steps, mut last) = (Vec::new(), began);
     for (step, words) in STEPS.iter().zip(subject.ends_of_steps()) {
         let line = lines.iter().find(|line| line.at >= last && line.text.contains(words));
         let at = line.with_context(|| format!("no end of the step {step}"))?.at;
-        // The write may be there before the log has heard of the start.
+        // The write may complete before the start is logged.
         steps.push(at.min(written).saturating_sub(last));
         last = at;
     }

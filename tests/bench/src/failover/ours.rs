@@ -1,4 +1,4 @@
-//! Ours: two nodes and a witness as `plinth ha init` makes them.
+//! The Plinth cluster: two nodes and a witness, as set up by `plinth ha init`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,11 +12,11 @@ use interop::target::{Programs, sparse_file};
 
 use super::{Accident, DISK_BYTES, Subject};
 
-/// All of it. Dropped, its daemons end.
+/// The whole cluster. Its daemons are stopped on drop.
 pub struct Ours<'a>(Pair<'a>);
 
 impl<'a> Ours<'a> {
-    /// `init` are more options of `plinth ha init`.
+    /// Starts the cluster. `init` holds additional options for `plinth ha init`.
     pub fn start(star: &'a Star, programs: &Programs, dir: &Path, init: &str) -> Result<Self> {
         let disks = [1, 2].map(|id| dir.join(format!("disk{id}")));
         disks.iter().try_for_each(|disk| sparse_file(disk, DISK_BYTES))?;
@@ -25,7 +25,7 @@ impl<'a> Ours<'a> {
         Ok(Ours(pair))
     }
 
-    /// What the daemon computes from its timers.
+    /// Returns the failover budget that the daemon computes from its timers.
     pub fn budget(&self) -> Result<FailoverBudget> {
         let said = self.0.node(1).plinth(&["cluster", "status", "--json"])?.output()?;
         let status: serde_json::Value = serde_json::from_str(&said.stdout).with_context(|| said.text())?;

@@ -1,4 +1,4 @@
-//! What was measured as markdown, and ours held against its budget.
+//! Formats the results as Markdown and compares Plinth's with its failover budget.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -9,18 +9,18 @@ use super::{Accident, Whose};
 
 /// The steps from a crash to the first write.
 pub const STEPS: [&str; 5] = ["detect", "agree", "fence", "start", "first IO"];
-/// What ours may take, in ms.
+/// Plinth's time limits, in ms.
 const CRASH_MEDIAN: u64 = 1000;
 const CRASH_WORST: u64 = 2000;
 const MOVE_WORST: u64 = 300;
 
-/// One accident.
+/// The timing of one crash or move.
 #[derive(Debug)]
 pub struct Took {
     pub whose: Whose,
     pub accident: Accident,
     pub whole: Duration,
-    /// Of a crash, each of [`STEPS`].
+    /// For a crash, the duration of each of [`STEPS`].
     pub steps: Vec<Duration>,
 }
 
@@ -48,7 +48,7 @@ fn cell(ms: Option<u64>) -> String {
     ms.map(|ms| ms.to_string()).unwrap_or_default()
 }
 
-/// All subjects, those of one accident below each other.
+/// Returns the table of all clusters, grouped by type of event.
 pub fn comparison(all: &[Took]) -> String {
     let mut table = format!(
         "| accident | cluster | runs | median ms | worst ms | {} |\n|---|---|{}\n",
@@ -74,7 +74,8 @@ pub fn comparison(all: &[Took]) -> String {
     table
 }
 
-/// Timers limit the first two steps. The others wait for no timer but `post_fail_delay`, and share what is left of a crash's time.
+/// Returns the budget table. Timers bound the first two steps. The other steps wait for no timer except `post_fail_delay`, and
+/// share the rest of the time allowed for a crash.
 pub fn budget(all: &[Took], budget: FailoverBudget) -> String {
     let ours = all.iter().filter(|took| took.whose == Whose::Plinth);
     let (moves, crashes): (Vec<&Took>, Vec<&Took>) = ours.partition(|took| took.accident == Accident::Move);

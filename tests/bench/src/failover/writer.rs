@@ -1,4 +1,4 @@
-//! One synchronous write after the other, and which of them waited longest.
+//! Issues synchronous writes one at a time and records the slowest.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -13,19 +13,19 @@ use interop::pair::PATIENCE;
 use testkit::wait::until;
 
 const BLOCK: usize = 4096;
-/// Between two writes: the daemons need the processors.
+/// The pause between writes, which leaves CPU time for the daemons.
 const PAUSE: Duration = Duration::from_millis(2);
 
 #[derive(Default)]
 struct Seen {
-    /// When the longest write began and ended.
+    /// The start and end times of the slowest write.
     longest: (Duration, Duration),
-    /// When the last one began that has ended.
+    /// The start time of the last completed write.
     last: Duration,
     ends: bool,
 }
 
-/// See the module.
+/// A thread that writes to a block device and tracks the slowest write.
 pub struct Writer {
     seen: Arc<Mutex<Seen>>,
     thread: JoinHandle<Result<()>>,
@@ -63,7 +63,7 @@ impl Writer {
         Ok(Writer { seen, thread })
     }
 
-    /// Waits until a write that begins after now has ended.
+    /// Waits until a write that starts after this call has completed.
     fn goes_on(&self) -> Result<()> {
         let asked = now();
         until(PATIENCE, "a write is acknowledged", || {
@@ -72,14 +72,14 @@ impl Writer {
         })
     }
 
-    /// What was before does not count.
+    /// Resets the slowest write, so that earlier writes do not count.
     pub fn forget(&self) -> Result<()> {
         self.goes_on()?;
         lock(&self.seen).longest = Default::default();
         Ok(())
     }
 
-    /// When the longest write since then began and ended, once writes go on.
+    /// Waits until writes complete again, then returns the start and end times of the slowest write since the last reset.
     pub fn longest(&self) -> Result<(Duration, Duration)> {
         self.goes_on()?;
         Ok(lock(&self.seen).longest)

@@ -1,4 +1,4 @@
-//! What is done to a file system, by one thread; each gives how much of it a second has.
+//! Single-threaded file system workloads. Each returns its rate per second.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -12,7 +12,7 @@ use base::Entropy;
 use base::random::SeededRandom;
 use rustix::fs::{Advice, FlockOperation, fadvise, fcntl_lock};
 
-/// Files of one folder.
+/// Files per directory.
 const EACH: usize = 1000;
 const MIB: usize = 1 << 20;
 const PAGE: usize = 4096;
@@ -72,7 +72,7 @@ pub fn walk(tree: &Path) -> Result<f64> {
     Ok(f64::from(count) / began.elapsed().as_secs_f64())
 }
 
-/// Appends to any file of a tree, and makes another one beside it.
+/// Alternately appends to a random file of the tree and creates a new file in the same directory as a random file.
 pub fn stir(tree: &Path, files: usize, is_over: &AtomicBool) -> Result<f64> {
     let mut random = SeededRandom::new(1);
     let one = |count: usize| {
@@ -96,11 +96,12 @@ pub fn write(path: &Path, mib: u64) -> Result<f64> {
     Ok(counted(mib as usize, one)? * MIB as f64 / 1e6)
 }
 
-/// What the file system's own pages have is forgotten before; the file below it stays in memory.
+/// Reads a file sequentially after dropping its cached pages. The image file under the file system stays in memory.
 pub fn read(path: &Path) -> Result<f64> {
     let (mut file, mut bytes) = (File::open(path)?, vec![0; MIB]);
     let mib = file.metadata()?.len() as usize / MIB;
-    // A virtual machine pays its host for each page that it has not used lately: all subjects get pages that were just freed.
+    // In a virtual machine, touching a page that has not been used recently is slow. Give all file systems pages that were just
+    // freed.
     std::io::copy(&mut File::open(path)?, &mut std::io::sink())?;
     fadvise(&file, 0, None, Advice::DontNeed)?;
     Ok(counted(mib, |_| Ok(file.read_exact(&mut bytes)?))? * MIB as f64 / 1e6)
@@ -113,7 +114,7 @@ pub fn random(path: &Path, writes: bool, time: Duration) -> Result<f64> {
     fadvise(&file, 0, None, Advice::DontNeed)?;
     let (pages, mut bytes) = (file.metadata()?.len() as usize / PAGE, [9; PAGE]);
     let (began, count) = (Instant::now(), std::cell::Cell::new(0));
-    // Each page once, in no order.
+    // Visit each page once, in scattered order.
     let one = |number: usize| {
         let at = (number * 40_503 % pages * PAGE) as u64;
         count.set(number + 1);

@@ -1,4 +1,5 @@
-//! GFS2 beside fuse2fs, a FUSE file system that only passes one file through, and the kernel's ext4: all on files in the same folder.
+//! Compares GFS2 with fuse2fs, a single-file passthrough FUSE file system and the kernel's ext4. All use image files in the same
+//! directory.
 
 mod loads;
 mod subjects;
@@ -25,7 +26,7 @@ pub struct Wishes {
     file_mib: u64,
 }
 
-/// The tables: what it prints for docs/reference/performance.md.
+/// Runs the benchmark and prints the tables for docs/reference/performance.md.
 pub fn run(wishes: &Wishes, dir: &Path, time: Duration) -> Result<()> {
     interop::packages::require(&[
         ("fuse2fs", "fuse2fs"),
@@ -104,7 +105,7 @@ fn alone(bench: &Bench, wishes: &Wishes, time: Duration) -> Result<()> {
     Ok(())
 }
 
-/// The sum of what both do at the same time.
+/// Runs `work` on both nodes concurrently and returns the sum of their rates.
 fn both(work: impl Fn(usize) -> Result<f64> + Sync) -> Result<f64> {
     std::thread::scope(|scope| {
         let other = scope.spawn(|| work(1));

@@ -1,4 +1,4 @@
-//! The file systems that are compared, each made anew and mounted.
+//! The file systems that are compared. Each is freshly created and mounted.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -23,11 +23,11 @@ pub enum Kind {
     Through,
     Fuse2fs,
     Nolock,
-    /// Mounted on so many nodes.
+    /// GFS2 mounted on this number of nodes.
     Cluster(usize),
 }
 
-/// A cluster of two nodes, and a node on its own.
+/// A two-node cluster and a standalone node.
 pub struct Bench {
     programs: Programs,
     nodes: Vec<Node>,
@@ -69,7 +69,7 @@ impl Bench {
         Ok(Bench { programs, nodes, alone, dir: dir.to_owned(), _star: star })
     }
 
-    /// One of our commands, where this program sees its mounts.
+    /// Builds a Plinth command whose mounts are visible to this program.
     fn ours(&self, node: &Node, name: &str) -> Run {
         Run::new(self.programs.dir.join(name)).env("PLINTH_ROOT", node.root())
     }
@@ -96,7 +96,8 @@ impl Bench {
         Ok(subject)
     }
 
-    /// Kills the daemon of a mount after `load`; what the next one's log says of the replay, and how long its mount takes.
+    /// Runs `load`, kills the daemon that serves the mount, and mounts again. Returns the log messages about the journal replay
+    /// and the time of the mount.
     pub fn crash(&mut self, load: impl FnOnce(&Path) -> Result<()>) -> Result<(String, Duration)> {
         let mut subject = self.subject(Kind::Nolock)?;
         load(subject.at(0))?;
@@ -150,20 +151,20 @@ impl Subject<'_> {
         }
         self.home.take().iter().for_each(Home::stop);
         if self.kind == Kind::Fuse2fs {
-            // It goes on writing after the unmount.
+            // fuse2fs keeps writing after the unmount.
             let is_over = || Ok((!Run::new("fuser").arg("-s").arg(&self.image).output()?.ok()).then_some(()));
             until(PATIENCE, "fuse2fs has ended", is_over)?;
         }
         Ok(())
     }
 
-    /// Nothing of it is in memory then, but the file below it.
+    /// Unmounts and mounts again, so that only the image file remains cached.
     pub fn mount_again(&mut self) -> Result<()> {
         self.unmount()?;
         self.mount()
     }
 
-    /// Does `work` with a node's daemon and this thread on one processor, as if that were the node's machine.
+    /// Runs `work` with this thread and a node's daemon pinned to one CPU, as if that CPU were the node's host.
     pub fn pinned<T>(&self, number: usize, work: impl FnOnce() -> Result<T>) -> Result<T> {
         let (all, mut own) = (sched_getaffinity(None)?, CpuSet::new());
         own.set(
@@ -171,7 +172,7 @@ impl Subject<'_> {
         );
         let pin = |to: &CpuSet| {
             for thread in std::fs::read_dir(format!("/proc/{}/task", self.node(number).pid()?))? {
-                // It may have ended.
+                // The thread may have exited.
                 let _ = sched_setaffinity(Pid::from_raw(thread?.file_name().to_string_lossy().parse()?), to);
             }
             anyhow::Ok(sched_setaffinity(None, to)?)
@@ -181,14 +182,14 @@ impl Subject<'_> {
         pin(&all).and(done)
     }
 
-    /// MiB that the first node's daemon has had in memory at most.
+    /// Returns the peak resident memory of the first node's daemon, in MiB.
     pub fn memory(&self) -> Result<f64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.node(0).pid()?))?;
         let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next());
         Ok(kib.context("no VmHWM")?.parse::<f64>()? / 1024.0)
     }
 
-    /// Glocks that all nodes have given up.
+    /// Returns the total number of glocks that the nodes have released.
     pub fn moves(&self) -> Result<u64> {
         let of = |number| {
             let text = self.node(number).plinth(&["gfs2", "status", "--json"])?.success()?.stdout;
@@ -205,7 +206,7 @@ impl Drop for Subject<'_> {
         if let Err(e) = self.unmount() {
             eprintln!("{e:#}");
         }
-        // The folder goes anyway.
+        // The directory is removed anyway.
         let _ = std::fs::remove_file(&self.image);
     }
 }

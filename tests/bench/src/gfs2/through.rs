@@ -1,4 +1,4 @@
-//! FUSE's own floor: one file, whose reads and writes are a system call each on another one.
+//! The FUSE baseline: a file system with a single file, which maps each read and write to one system call on a backing file.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -17,7 +17,7 @@ use reactor::Home;
 use rustix::fs::CWD;
 use rustix::mount::MoveMountFlags;
 
-/// The file.
+/// The name of the only file.
 pub const NAME: &str = "large";
 const LONG: Duration = Duration::from_secs(3600);
 
@@ -80,7 +80,7 @@ impl FileSystem for Through {
     }
 }
 
-/// Mounts it; the thread that serves it.
+/// Mounts the file system and returns the reactor that serves it.
 pub fn mount(below: &Path, at: &Path) -> Result<Home> {
     let below = File::options().read(true).write(true).create(true).truncate(true).open(below)?;
     let (home, mounted) = (Home::start("through")?, fuse::mount("through", libc::S_IFDIR | 0o755, &[])?);
@@ -90,7 +90,7 @@ pub fn mount(below: &Path, at: &Path) -> Result<Home> {
     server.ask(LONG, move |server| server.add::<io::Error>(fuse, false, |_, _| Ok(Rc::new(through))))??;
     rustix::fs::fstat(&mounted.root)?;
     let (major, minor) = mounted.device()?;
-    // As mount.gfs2 does.
+    // Set the same readahead as mount.gfs2.
     std::fs::write(format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb"), "1024")?;
     rustix::mount::move_mount(&mounted.root, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
     Ok(home)

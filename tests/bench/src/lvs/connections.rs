@@ -1,4 +1,4 @@
-//! Short TCP connections between real sockets: a request, an answer, and the server closes.
+//! Short TCP connections between real sockets: one request and one reply, after which the server closes the connection.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
@@ -12,17 +12,17 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use super::Moved;
 use super::net::{CLIENT, Host, Net, SERVICE};
 
-/// So many take each step together.
+/// The number of connections that perform each step as a batch.
 const TOGETHER: u16 = 64;
 const REQUEST: [u8; 64] = [b'q'; 64];
 const ANSWER: [u8; 64] = [b'a'; 64];
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The clients, and the servers.
+/// The client and server ends of the TCP load.
 pub struct Connections<'a> {
     net: &'a Net,
     listener: TcpListener,
-    /// None comes twice: each connection is a new one to the director.
+    /// Ports are never reused, so that every connection is new to the director.
     next_port: u16,
 }
 
@@ -30,12 +30,12 @@ impl<'a> Connections<'a> {
     pub fn listen(net: &'a Net) -> Result<Self> {
         let listener =
             net.inside(Host::Servers, || Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, SERVICE.port()))?))?;
-        // What it accepts inherits this.
+        // Accepted sockets inherit this timeout.
         set_socket_timeout(&listener, Timeout::Recv, Some(PATIENCE))?;
         Ok(Connections { net, listener, next_port: 1024 })
     }
 
-    /// Makes connections for so long, or until the ports are used up; some at least. One that fails is an error.
+    /// Makes connections for `time` or until the ports run out, but at least one batch. A failed connection is an error.
     pub fn make(&mut self, time: Duration) -> Result<Moved> {
         let (net, began) = (self.net, Instant::now());
         net.inside(Host::Client, || {

@@ -1,4 +1,4 @@
-//! UDP in frames of 64 bytes. The kernel makes them; the bench only sets the pace.
+//! A UDP load of 64-byte frames. The kernel generates the frames, and the benchmark only sets the pace.
 
 use std::net::UdpSocket;
 use std::os::fd::AsRawFd;
@@ -13,28 +13,29 @@ use super::programs::{self, FRAME_BYTES, PAYLOAD_BYTES, Word, XDP_REDIRECT};
 use super::subjects::Way;
 use super::{Moved, sys};
 
-/// Frames that one datagram of the bench becomes. The director's thread is woken once for them.
+/// The number of frames generated from one trigger datagram. The director's thread wakes once for all of them.
 const COPIES: u32 = 112;
-/// What the ring of a veth always holds: with more under way a slow director would lose some, and pay for those too.
+/// The number of frames that always fit in a veth ring. With more in flight, a slow director would drop some and be charged for
+/// their cost too.
 const UNDER_WAY_MAX: u64 = 224;
-/// What is under way is lost when nothing has come for so long.
+/// Frames in flight count as lost if none has arrived for this long.
 const SILENCE: Duration = Duration::from_millis(200);
-/// Silences in a row, and tries to open flows.
+/// The limit on consecutive timeouts, and on attempts to open flows.
 const TRIES_MAX: u32 = 10;
-/// A prime. Flows that follow each other by it do not follow each other in a table's memory.
+/// A prime stride, so that consecutive flows are not adjacent in a connection table's memory.
 const SCATTERED: u64 = 2_654_435_761;
 const WORDS_BYTES: usize = 4096;
 const MAP_OF_PROGRAMS: u32 = 3;
 const MAP_OF_DEVICES: u32 = 14;
 
-/// Flows by their numbers.
+/// A range of flow numbers.
 #[derive(Clone, Copy, Debug)]
 pub struct Flows {
     pub first: u32,
     pub count: u32,
 }
 
-/// The clients, and the servers.
+/// The client and server ends of the UDP load.
 pub struct Datagrams {
     trigger: UdpSocket,
     words: Map,
@@ -46,7 +47,7 @@ fn array(kind: u32, value_bytes: u32, entries: u32, flags: u32) -> Result<Map> {
 }
 
 impl Datagrams {
-    /// Only what is forwarded in this `way` counts as delivered.
+    /// Loads the XDP programs. Only packets forwarded by the method `way` count as delivered.
     pub fn start(net: &Net, way: Way) -> Result<Datagrams> {
         let words = array(Shape::ARRAY, WORDS_BYTES as u32, 1, Shape::MMAPABLE)?;
         programs::sink(net, &words, way)?;
@@ -76,7 +77,7 @@ impl Datagrams {
         }
     }
 
-    /// Until the director knows them all. The first packets may be lost while it asks for its neighbours.
+    /// Sends packets until the director knows all `flows`. The first packets may be lost while it resolves its neighbours.
     pub fn open(&self, flows: Flows) -> Result<()> {
         let mut moved = self.once(flows)?;
         for _ in 0..TRIES_MAX {
@@ -88,20 +89,20 @@ impl Datagrams {
         anyhow::bail!("packets are lost again and again: {moved:?}")
     }
 
-    /// One packet of each, and of as many behind them as fill the last [`COPIES`].
+    /// Sends one packet of each flow. The number of flows is rounded up to a multiple of [`COPIES`].
     pub fn once(&self, flows: Flows) -> Result<Moved> {
         self.aim(Flows { count: flows.count.next_multiple_of(COPIES), ..flows }, 1);
         self.send(|made| made < flows.count.into())
     }
 
-    /// Packets of all of them in turn, for so long.
+    /// Cycles through all `flows` for `time`.
     pub fn repeat(&self, flows: Flows, time: Duration) -> Result<Moved> {
         self.aim(flows, SCATTERED);
         let began = Instant::now();
         self.send(|made| made == 0 || began.elapsed() < time)
     }
 
-    /// Sends as long as it `goes_on`, and waits for the last.
+    /// Sends while `goes_on` returns true, then waits for the packets in flight.
     fn send(&self, goes_on: impl Fn(u64) -> bool) -> Result<Moved> {
         let (mut sent, mut lost, mut silences) = (0, 0, 0);
         let mut heard = (0, Instant::now());
@@ -130,7 +131,8 @@ impl Datagrams {
         }
     }
 
-    /// The ns that the director's XDP program alone takes for each of so many `packets`, with those of making it. They go nowhere.
+    /// Test-runs the director's XDP program alone on `packets` packets, which are not transmitted. Returns the time per packet in
+    /// ns, including the time to generate it.
     pub fn test_runs(&self, net: &Net, flows: Flows, packets: u32) -> Result<u32> {
         let program = array(MAP_OF_PROGRAMS, 4, 1, 0)?;
         let feeder = programs::feeder(&self.words, &program)?;

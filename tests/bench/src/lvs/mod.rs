@@ -1,7 +1,8 @@
-//! What a director's core spends on a packet and on a connection: ours beside nftables, haproxy and a bare XDP forwarder.
+//! Measures a director's CPU cost per packet and per connection. Compares Plinth with nftables, haproxy and a bare XDP forwarder.
 //!
-//! The director has one core; clients, servers and the other director have the second. What counts is the CPU time of the threads
-//! that receive for the director, and of its daemon. docs/reference/performance.md has the method.
+//! The director has one core. The clients, the servers and the backup director share the second. The metric is the CPU time of
+//! the director's daemon and of the kernel threads that receive for the director. docs/reference/performance.md describes the
+//! method.
 
 mod connections;
 mod datagrams;
@@ -29,7 +30,7 @@ use tables::{Sample, Samples};
 use testkit::command::Run;
 
 const STEADY_FLOWS: u32 = 1000;
-/// Test runs of a program for each millisecond that a load lasts.
+/// The number of XDP test runs per millisecond of the load's duration.
 const RUNS_A_MILLISECOND: u32 = 500;
 
 /// What is measured.
@@ -89,7 +90,7 @@ enum Load {
     ProgramNew,
 }
 
-/// Packets or connections.
+/// Counts of packets or connections.
 #[derive(Clone, Copy, Debug)]
 struct Moved {
     offered: u64,
@@ -97,11 +98,11 @@ struct Moved {
 }
 
 impl Load {
-    /// Not all combinations are worth their time.
+    /// Returns whether to run this load on `subject`. Some combinations are not worth their time.
     fn is_for(self, subject: Subject) -> bool {
         match (self, subject) {
             (_, Subject::Rival(Rival::Haproxy)) => self == Load::Tcp,
-            // Each repeated run would put one more header before the frame, until there is no room.
+            // Each repeated run would prepend another header to the frame, until the headroom runs out.
             (Load::Program | Load::ProgramNew, _) if subject.way() == Way::Tun => false,
             (Load::Apart | Load::Program | Load::ProgramNew, Subject::Ours(variant)) => {
                 variant.path == DataPath::Xdp && !variant.sync
@@ -117,7 +118,7 @@ impl Load {
 }
 
 impl Wishes {
-    /// Those that are compared stand near each other.
+    /// Returns the directors to measure, ordered so that those that are compared are adjacent.
     fn subjects(&self) -> Vec<Subject> {
         let mut all: Vec<Subject> = self.rivals.iter().copied().map(Subject::Rival).collect();
         for (&path, &way) in self.paths.iter().flat_map(|path| self.ways.iter().map(move |way| (path, way))) {
@@ -131,7 +132,8 @@ impl Wishes {
         all
     }
 
-    /// The directors of a round, each with the loads that it meets. A million connections get a table of their own.
+    /// Returns the directors of a round, each with its loads. The million-connection load gets a separate director and connection
+    /// table.
     fn turns(&self) -> Vec<(Subject, Vec<Load>)> {
         let mut turns = Vec::new();
         for subject in self.subjects() {
@@ -148,7 +150,7 @@ impl Wishes {
     }
 }
 
-/// Measures, and prints the tables for docs/reference/performance.md.
+/// Runs the benchmark and prints the tables for docs/reference/performance.md.
 pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
     testkit::interrupt::catch()?;
     interop::packages::require(&[("iproute2", "ip"), ("nftables", "nft"), ("ethtool", "ethtool")])?;
@@ -176,7 +178,7 @@ pub fn run(wishes: &Wishes, dir: &Path) -> Result<()> {
                 failures += 1;
             }
         }
-        // What drifts during a round is not always against the same one.
+        // Alternate the order, so that drift during a round does not always penalise the same director.
         turns.reverse();
     }
     println!("{}{}", samples.tables(wishes.million), versions(&kit)?);
@@ -197,7 +199,7 @@ fn versions(kit: &Kit<'_>) -> Result<String> {
     Ok(all.join("; "))
 }
 
-/// A new network with a new director, under one load after the other.
+/// Creates a new network and director, and runs `loads` in sequence.
 fn turn(
     subject: Subject,
     loads: &[Load],
@@ -264,7 +266,7 @@ impl Stand<'_> {
         }
     }
 
-    /// The first packets find the neighbours, and make the connections.
+    /// Warms up: the first packets resolve the neighbours and create the connections.
     fn warm(&self, mut work: impl FnMut() -> Result<()>) -> Result<()> {
         work()?;
         let Some(ours) = self.director.ours() else { return Ok(()) };
@@ -277,7 +279,8 @@ impl Stand<'_> {
         Ok(Sample { ns, process_ns: 0.0, trapped: None, moved, memory: None })
     }
 
-    /// What the kernel's `threads` and the director's process use for `work`, which may be to make connections that are `new`.
+    /// Measures the CPU time that the kernel `threads` and the director's process use for `work`. `new` is true if `work` creates
+    /// new connections.
     fn meter(&self, threads: &[u32], new: bool, work: impl FnOnce() -> Result<Moved>) -> Result<Sample> {
         let ours = self.director.ours();
         let process = self.director.pid()?;

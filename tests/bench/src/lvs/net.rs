@@ -1,4 +1,5 @@
-//! The network of one measurement. Each has a new one: no connection, hook or timer is left from the one before.
+//! The network for one measurement. Each measurement gets a new network, so that no connection, hook or timer is left from the
+//! previous one.
 //!
 //! ```text
 //!   client ─▶ relay ─▶ out ─── front  director  back ─── in ◀─ relay ◀─ servers
@@ -7,7 +8,7 @@
 //!      └─────────────────── replies that pass no director ─────────────────┘
 //! ```
 //!
-//! A relay is an XDP program. What it sends comes to the director as a card's frames do, without a socket buffer.
+//! A relay is an XDP program. Its frames reach the director without a socket buffer, like frames from a NIC.
 
 use std::fmt::Write;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -23,19 +24,19 @@ use crate::server::{CLIENT_CORE, SERVER_CORE};
 /// The virtual service, for TCP and for UDP.
 pub const SERVICE: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 100), 80);
 pub const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
-/// The director, as the client sees it.
+/// The director's client-side address.
 const FRONT: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
-/// The director, as the servers see it.
+/// The director's server-side address.
 pub const BACK: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 1);
-/// The network of [`servers`], of 24 bits.
+/// The /24 network of [`servers`].
 pub const SERVERS_NET: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 0);
-/// So many that the ports of a source NAT do not run short.
+/// The number of real servers, chosen so that source NAT does not run out of ports.
 pub const SERVERS: u8 = 16;
 
-/// For so long an interface that had packets lets more of them gather, as a card does between its interrupts.
+/// How long an interface lets packets accumulate after it has received some, like a NIC's interrupt coalescing.
 const COALESCE_NS: u32 = 100_000;
 
-/// The real servers. They are all one machine.
+/// Returns the addresses of the real servers, which all belong to one host.
 pub fn servers() -> impl Iterator<Item = Ipv4Addr> {
     (0..SERVERS).map(|n| Ipv4Addr::from_bits(SERVERS_NET.to_bits() + 11 + u32::from(n)))
 }
@@ -46,7 +47,7 @@ pub enum Host {
     Client,
     Director,
     Servers,
-    /// The other director.
+    /// The backup director.
     Peer,
 }
 
@@ -78,7 +79,7 @@ const CABLES: [(Port, Port); 6] = [
     (Port::SyncDirector, Port::SyncPeer),
 ];
 
-/// Those that receive on a thread of their own, so that nobody pays for the work of the next machine.
+/// The ports that receive on their own thread, so that no host is charged for the work of the next hop.
 const THREADED: [Port; 6] =
     [Port::Out, Port::Front, Port::Back, Port::In, Port::SyncDirector, Port::SyncPeer];
 
@@ -123,16 +124,16 @@ impl Port {
     }
 }
 
-/// All of it; gone when dropped.
+/// The whole network. It is removed on drop.
 pub struct Net {
-    /// In the names of its interfaces, by which their threads are told from all others of the machine.
+    /// Part of each interface name. It distinguishes the interfaces' threads from all others on the host.
     tag: String,
     /// In the order of [`HOSTS`].
     hosts: Vec<Namespace>,
 }
 
 impl Net {
-    /// Where replies `bypass` the director, the servers have the service's address themselves.
+    /// Creates the network. If replies `bypass` the director, the servers also have the service's address.
     pub fn make(bypass: bool) -> Result<Net> {
         static SERIAL: AtomicU32 = AtomicU32::new(0);
         let serial = SERIAL.fetch_add(1, Ordering::Relaxed) % 0x1000;
@@ -189,11 +190,11 @@ impl Net {
         };
         script += "END\n";
         for name in self.names(host, &[Port::ClientSends, Port::ServersSend]) {
-            // XDP needs finished checksums.
+            // XDP needs complete checksums.
             let _ = writeln!(script, "ethtool -K {name} tx off");
         }
         for name in self.names(host, &THREADED) {
-            // A veth polls like a card only with GRO, and only for what a peer without TSO sends.
+            // A veth polls like a NIC only if GRO is on, and only for packets from a peer without TSO.
             let _ = writeln!(
                 script,
                 "ethtool -K {name} tx off tso off gro on\necho 1 >/sys/class/net/{name}/threaded"
@@ -230,19 +231,20 @@ impl Net {
         self.host(host).inside(work)
     }
 
-    /// A file below /proc/sys/net.
+    /// Writes a file under /proc/sys/net.
     pub fn set(&self, host: Host, name: &str, value: &str) -> Result<()> {
         let path = format!("/proc/sys/net/{name}");
         self.inside(host, || std::fs::write(&path, value).with_context(|| format!("cannot set {path}")))
     }
 
-    /// Whether the servers receive on their own core, or at once on the director's, where it has sent.
+    /// Sets whether the servers receive on their own core, or immediately on the director's core as it transmits.
     pub fn servers_apart(&self, apart: bool) -> Result<()> {
         let file = format!("/sys/class/net/{}/threaded", self.name(Port::In));
         self.shell(Host::Servers, &format!("echo {} >{file}", u8::from(apart)))
     }
 
-    /// Whether packets gather before a thread is woken for them: else that is most of what a lone packet costs.
+    /// Sets whether packets accumulate before a thread is woken. Without coalescing, the wakeup is most of the cost of a single
+    /// packet.
     pub fn coalesce(&self, wanted: bool) -> Result<()> {
         let (polls, ns) = if wanted { (1, COALESCE_NS) } else { (0, 0) };
         [Host::Client, Host::Director, Host::Servers].into_iter().try_for_each(|host| {
@@ -255,7 +257,7 @@ impl Net {
         })
     }
 
-    /// Puts the threads that receive on their cores, and gives the kernel's threads that work for the director.
+    /// Pins the receive threads to their cores, and returns the kernel threads that work for the director.
     pub fn pin(&self) -> Result<Vec<u32>> {
         let threads = kernel_threads()?;
         let find = |wanted: &dyn Fn(&str) -> bool| threads.iter().find(|(_, name)| wanted(name)).map(|t| t.0);

@@ -1,4 +1,4 @@
-//! Our director: a `plinthd` that is told everything as an admin would tell it.
+//! Plinth's director: a `plinthd` that is configured with the commands that an administrator would use.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -18,12 +18,12 @@ use crate::cpu;
 use crate::server::{CLIENT_CORE, SERVER_CORE};
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Longer than a director keeps news of connections to itself.
+/// Longer than a director delays connection sync messages.
 const QUIET: Duration = Duration::from_millis(50);
-/// What still comes to the daemon after them is in the tables.
+/// The maximum number of warm-up runs. Packets that still reach the daemon afterwards are reported in the tables.
 const WARMINGS_MAX: usize = 8;
 
-/// The director, and the one that hears of its connections.
+/// The director, and optionally a backup director that receives its connection sync.
 pub struct Ours {
     path: DataPath,
     node: Node,
@@ -67,7 +67,8 @@ impl Ours {
         tail(self.node.log(), 20)
     }
 
-    /// Waits until the other director has so many `connections`, and hears no more: telling it is a part of what they cost.
+    /// Waits until the backup director has at least `connections` connections and sync traffic has stopped. Syncing is part of a
+    /// connection's cost.
     pub fn settle(&self, connections: u64) -> Result<()> {
         let Some(peer) = &self.peer else { return Ok(()) };
         let mut before = None;
@@ -83,12 +84,13 @@ impl Ours {
         )
     }
 
-    /// Packets that came to the daemon.
+    /// Returns the number of packets that reached the daemon.
     pub fn trapped(&self) -> Result<u64> {
         status(&self.node, "/path/daemon/received")
     }
 
-    /// Repeats `work` until the kernel's program does it without the daemon, which takes a moment to tell it of new neighbours.
+    /// Repeats `work` until the BPF program handles it without the daemon, which needs a moment to pass new neighbours to the
+    /// program.
     pub fn warm(&self, mut work: impl FnMut() -> Result<()>) -> Result<()> {
         for _ in (0..WARMINGS_MAX).filter(|_| self.path != DataPath::Packet) {
             let before = self.trapped()?;
@@ -101,7 +103,7 @@ impl Ours {
         Ok(())
     }
 
-    /// That the table has so many `connections` at least, and that the path is the one that was asked for.
+    /// Checks that the table has at least `connections` entries and that the requested data path is in use.
     pub fn check(&self, net: &Net, connections: u64) -> Result<()> {
         let path: PathView = status(&self.node, "/path")?;
         ensure!(path.dropped_full == 0, "the table was full");
@@ -113,13 +115,13 @@ impl Ours {
         Ok(())
     }
 
-    /// Bytes of the daemon that are resident, and of its maps in the kernel, as the kernel counts them.
+    /// Returns the daemon's resident memory plus the size of its BPF maps as accounted by the kernel, in bytes.
     pub fn memory(&self) -> Result<u64> {
         let maps = self.descriptors("map_id:", "memlock:")?;
         Ok(cpu::resident(self.pid()?)? + maps.values().sum::<u64>())
     }
 
-    /// Of the daemon's descriptors that have both numbers, the second by the first.
+    /// Maps the fdinfo field `key` to the field `value`, for each of the daemon's descriptors that has both.
     fn descriptors(&self, key: &str, value: &str) -> Result<BTreeMap<u64, u64>> {
         let pair = |text: String| {
             let number = |name| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
@@ -147,9 +149,9 @@ fn rules(way: Way, scheduler: &str) -> String {
     rules
 }
 
-/// A part of `plinth lvs status`.
+/// Returns the part of `plinth lvs status` at the JSON pointer `part`.
 fn status<T: DeserializeOwned>(node: &Node, part: &str) -> Result<T> {
-    // It does not end with 0 while it has something to warn of.
+    // Ignore the exit code, which is non-zero while there are warnings.
     let said = node.plinth(&["balancer", "status", "--json"])?.output()?;
     let status: serde_json::Value = serde_json::from_str(&said.stdout).with_context(|| said.text())?;
     Ok(T::deserialize(status.pointer(part).with_context(|| format!("no {part} in {status}"))?)?)

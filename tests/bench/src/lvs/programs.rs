@@ -1,4 +1,4 @@
-//! The bench's own XDP programs: those that make the load, the one that counts it, and the bare forwarder.
+//! The benchmark's XDP programs: the load generators, the counting sink and the bare forwarder.
 
 use std::net::Ipv4Addr;
 
@@ -10,11 +10,11 @@ use lvs_bpf::sys::{Kind, Map, Program};
 use super::net::{BACK, Net, Port, SERVERS_NET, SERVICE};
 use super::subjects::Way;
 
-/// With its check sequence it has 64 bytes, the least that Ethernet carries.
+/// The frame size. With the frame check sequence it is 64 bytes, the Ethernet minimum.
 pub const FRAME_BYTES: usize = 60;
-/// Of UDP in it.
+/// The size of a frame's UDP payload.
 pub const PAYLOAD_BYTES: usize = FRAME_BYTES - 42;
-/// Flow 0 comes from here, and each other one from the next address.
+/// The source address of flow 0. Each further flow uses the next address.
 const FIRST_SOURCE: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 0);
 const FIRST_PORT: u16 = 1024;
 
@@ -26,16 +26,16 @@ const IPV4: u16 = 0x0800;
 const IPIP: u8 = 4;
 const UDP: u8 = 17;
 
-/// The numbers that the bench and its programs share, in the one value of an array.
+/// The values that the benchmark shares with its XDP programs, in the only entry of an array map.
 #[derive(Clone, Copy, Debug)]
 pub enum Word {
-    /// Frames that were made.
+    /// The number of frames generated.
     Made,
-    /// Frame n is of the flow `First` + n * `Stride` mod `Count`.
+    /// Frame n belongs to flow `First` + n * `Stride` mod `Count`.
     First,
     Stride,
     Count,
-    /// Frames that came to a server as they should. Another core writes it: it has a cache line of its own.
+    /// The number of frames that reached a server correctly. It has its own cache line because another core writes it.
     Delivered = 16,
 }
 
@@ -49,7 +49,8 @@ fn native(address: Ipv4Addr) -> u32 {
     u32::from_ne_bytes(address.octets())
 }
 
-/// R6 is the context and R7 the frame, which is IPv4 and has so many bytes; else that is the `verdict`.
+/// Emits code that sets R6 to the context and R7 to the frame, and exits with `verdict` unless the frame is IPv4 and has at least
+/// `bytes` bytes.
 fn ipv4(a: &mut Asm, bytes: usize, verdict: i32) -> &mut Asm {
     bounds(a.set(R6, R1), bytes, verdict).when(R7.u16(12).not(IPV4.to_be()), |a| a.exit(verdict))
 }
@@ -58,7 +59,7 @@ fn bounds(a: &mut Asm, bytes: usize, verdict: i32) -> &mut Asm {
     a.set(R7, R6.u32(0)).set(R2, R6.u32(4)).set(R3, R7).add(R3, bytes).when(R3.gt(R2), |a| a.exit(verdict))
 }
 
-/// Writes them to the frame's start.
+/// Emits code that writes `bytes` at the start of the frame.
 fn write<'a>(a: &'a mut Asm, bytes: &[u8]) -> &'a mut Asm {
     let words = (0..).step_by(4).zip(bytes.as_chunks::<4>().0);
     words.fold(a, |a, (at, word)| a.set(R7.u32(at), u32::from_ne_bytes(*word)))
@@ -68,7 +69,7 @@ fn ethernet(from: Port, to: Port) -> Vec<u8> {
     [to.mac(), from.mac()].concat()
 }
 
-/// Of flow 0, without checksums.
+/// Returns the frame of flow 0, without checksums.
 fn first_frame() -> Vec<u8> {
     let (ip_bytes, udp_bytes) = (FRAME_BYTES as u8 - 14, FRAME_BYTES as u8 - 34);
     let mut frame = ethernet(Port::Out, Port::Front);
@@ -84,7 +85,7 @@ fn sum(bytes: &[u8]) -> u32 {
     bytes.as_chunks::<2>().0.iter().map(|word| u32::from(u16::from_be_bytes(*word))).sum()
 }
 
-/// Makes the checksum of RFC 1071 from the sum in R2, and writes it there.
+/// Emits code that folds the sum in R2 into an RFC 1071 checksum and stores it at offset `at`.
 fn checksum(a: &mut Asm, at: i16) -> &mut Asm {
     for _ in 0..2 {
         a.set(R3, R2).shr(R3, 16).and(R2, 0xffff).add(R2, R3);
@@ -92,7 +93,7 @@ fn checksum(a: &mut Asm, at: i16) -> &mut Asm {
     a.xor(R2, 0xffff).swap(R2, 16).set(R7.u16(at), R2)
 }
 
-/// Overwrites the frame with that of the next flow.
+/// Emits code that overwrites the frame with the next flow's frame.
 fn next_frame<'a>(a: &'a mut Asm, words: &Map) -> &'a mut Asm {
     let frame = first_frame();
     bounds(a.set(R6, R1), FRAME_BYTES, XDP_DROP).inside(R8, words, 0).set(R4, Word::Made.of(R8));
@@ -106,21 +107,22 @@ fn next_frame<'a>(a: &'a mut Asm, words: &Map) -> &'a mut Asm {
     checksum(a.set(R2, R4).add(R2, R5).add(R2, pseudo_header + sum(&frame[26..])), 40)
 }
 
-/// For each copy that leaves: see [`relays`].
+/// Returns the program that rewrites each outgoing copy for the next flow. See [`relays`].
 pub fn numberer(words: &Map) -> Result<Code> {
     let mut a = Asm::new();
     next_frame(&mut a, words).exit(XDP_PASS);
     Ok(a.finish()?)
 }
 
-/// Gives the frame of the next flow to the first of `programs`: a test run that is repeated does not restore its frame.
+/// Loads a program that passes the next flow's frame to the first of `programs`. It is needed because a repeated test run does
+/// not restore its frame.
 pub fn feeder(words: &Map, programs: &Map) -> Result<Program> {
     let mut a = Asm::new();
     next_frame(&mut a, words).set(R1, R6).map(R2, programs).set(R3, 0).call(Helper::TailCall).exit(XDP_DROP);
     Ok(Program::load(Kind::Xdp, "bench_feeder", &a.finish()?)?)
 }
 
-/// Both relays. The client's makes a frame of the load for each of the `devices` out of any UDP.
+/// Attaches both relays. The client's relay turns any UDP packet into one load frame for each entry of `devices`.
 pub fn relays(net: &Net, devices: &Map) -> Result<()> {
     for (relay, exit) in [(Port::ClientRelay, Port::Out), (Port::ServersRelay, Port::In)] {
         let mut a = Asm::new();
@@ -135,7 +137,8 @@ pub fn relays(net: &Net, devices: &Map) -> Result<()> {
     Ok(())
 }
 
-/// At the servers: counts the UDP that was forwarded in this `way`, and drops it. It is the end of tunnels, too.
+/// Attaches the servers' program, which counts and drops UDP packets that were forwarded by the method `way`. It also terminates
+/// tunnels.
 pub fn sink(net: &Net, words: &Map, way: Way) -> Result<()> {
     let mut a = Asm::new();
     let to_server = |a: &mut Asm| {
@@ -162,7 +165,7 @@ pub fn sink(net: &Net, words: &Map, way: Way) -> Result<()> {
     attach(net, Port::In, a)
 }
 
-/// The least that a director can do: all of IPv4 goes to the servers' link-layer address.
+/// Attaches the minimal director, which forwards all IPv4 frames to the servers' link-layer address.
 pub fn bare(net: &Net) -> Result<()> {
     let mut a = Asm::new();
     write(ipv4(&mut a, 14, XDP_PASS), &ethernet(Port::Back, Port::In));
@@ -170,7 +173,7 @@ pub fn bare(net: &Net) -> Result<()> {
     attach(net, Port::Front, a)
 }
 
-/// It stays as long as the network.
+/// Attaches a program for the lifetime of the network.
 fn attach(net: &Net, port: Port, code: Asm) -> Result<()> {
     let program = Program::load(Kind::Xdp, "bench", &code.finish()?)?;
     let attached =
@@ -178,7 +181,7 @@ fn attach(net: &Net, port: Port, code: Asm) -> Result<()> {
     attached.with_context(|| format!("no XDP program at {port:?}"))
 }
 
-/// The one that is there.
+/// Returns the XDP program that is attached to `port`.
 pub fn attached(net: &Net, port: Port) -> Result<Program> {
     let devices = net.inside(port.host(), || Ok(Hooks::open()?.devices()?))?;
     let id = devices.iter().find(|device| device.index == port.index()).and_then(|device| device.xdp);

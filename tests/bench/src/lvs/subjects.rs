@@ -1,4 +1,4 @@
-//! Who is the director, and how each of them is set up.
+//! The directors that are compared, and how each is set up.
 
 use std::fmt::{self, Write};
 use std::path::{Path, PathBuf};
@@ -43,12 +43,12 @@ pub enum Way {
 }
 
 impl Way {
-    /// Whether replies go around the director.
+    /// Returns whether replies bypass the director.
     pub fn bypasses(self) -> bool {
         matches!(self, Way::Dr | Way::Tun)
     }
 
-    /// What comes nearest to it in nftables.
+    /// Returns the closest nftables equivalent.
     pub fn in_nftables(self) -> Rival {
         match self {
             Way::Nat => Rival::Dnat,
@@ -77,11 +77,11 @@ pub enum Rival {
     Haproxy,
 }
 
-/// How ours is set up.
+/// A configuration of Plinth's director.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Variant {
     pub path: DataPath,
-    /// Another director hears of the connections.
+    /// Whether connections are synced to a backup director.
     pub sync: bool,
     pub way: Way,
 }
@@ -119,26 +119,26 @@ impl fmt::Display for Subject {
     }
 }
 
-/// What directors are started with.
+/// The programs and settings needed to start a director.
 pub struct Kit<'a> {
     pub programs: &'a Programs,
-    /// Where haproxy is unpacked, if it is wanted.
+    /// The directory of the unpacked haproxy, if haproxy is measured.
     pub haproxy: Option<&'a Path>,
     pub scheduler: &'a str,
     /// The value of `plinth lvs path --schedule`.
     pub schedule: &'a str,
 }
 
-/// A director at work.
+/// A running director.
 pub enum Director {
     Ours(Box<Ours>),
     Haproxy(Guard),
-    /// Rules or a program, which go with the network.
+    /// nftables rules or an XDP program, which are removed with the network.
     Kernel,
 }
 
 impl Director {
-    /// `room` is for connections, where the default is too small.
+    /// Starts a director. `room` sets the connection table's capacity if the default is too small.
     pub fn start(subject: Subject, net: &Net, kit: &Kit<'_>, dir: &Path, room: Option<u32>) -> Result<Self> {
         let rules = match subject {
             Subject::Ours(variant) => {
@@ -154,13 +154,13 @@ impl Director {
         };
         net.command(Host::Director, "nft").args(["-f", "-"]).input(&rules).success()?;
         if !subject.way().bypasses() {
-            // A card would have verified them.
+            // A NIC would have verified the checksums.
             net.set(Host::Director, "netfilter/nf_conntrack_checksum", "0")?;
         }
         Ok(Director::Kernel)
     }
 
-    /// Its process, if it has one.
+    /// Returns the director's process ID, if it has a process.
     pub fn pid(&self) -> Result<Option<u32>> {
         match self {
             Director::Ours(ours) => ours.pid().map(Some),
@@ -203,7 +203,7 @@ fn fwd_rules(net: &Net) -> String {
     )
 }
 
-/// Debian's haproxy: the folder that it is unpacked into.
+/// Unpacks Debian's haproxy and returns the directory.
 pub fn unpack_haproxy() -> Result<PathBuf> {
     unpacked(&["haproxy"], |root| Ok(haproxy_version(root).is_ok()))
 }

@@ -1,4 +1,4 @@
-//! The calls of bpf(2) that the bench needs and the product does not.
+//! The bpf(2) commands that only the benchmark needs.
 
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
@@ -31,23 +31,23 @@ impl Attr {
 
     /// # Safety
     ///
-    /// Each pointer in it leads to as much memory as `command` reads there.
+    /// Each pointer in the attributes must be valid for as many bytes as `command` reads through it.
     unsafe fn call(&mut self, command: u32) -> io::Result<i32> {
-        // SAFETY: the attributes are there with this size; the caller answers for what they point to.
+        // SAFETY: the attributes are valid for this size. The caller guarantees the memory that they point to.
         let done = unsafe { libc::syscall(libc::SYS_bpf, command, self.0.as_mut_ptr(), self.0.len()) };
         if done < 0 { Err(io::Error::last_os_error()) } else { Ok(done as i32) }
     }
 }
 
-/// A program for the frames that leave through an entry of a map of devices.
+/// Loads a program that runs on frames leaving through an entry of a device map.
 pub fn load_for_devices(code: &[Insn]) -> io::Result<OwnedFd> {
     let attr = Attr::new(Kind::Xdp as u32).number(4, code.len() as u32).pointer(8, code.as_ptr());
     let mut attr = attr.pointer(16, c"Apache-2.0".as_ptr()).number(68, ATTACH_XDP_DEVMAP);
-    // SAFETY: the code has the length that is said, and the licence ends with a zero; the answer is a new descriptor.
+    // SAFETY: the code has the stated length, and the licence is NUL-terminated. The result is a new descriptor.
     unsafe { attr.call(PROG_LOAD).map(|fd| OwnedFd::from_raw_fd(fd)) }
 }
 
-/// Sets an entry of a map of devices or of programs.
+/// Sets an entry of a device map or program map.
 pub fn put(map: &Map, index: u32, value: &[u32]) -> io::Result<()> {
     if (map.shape().key_bytes, map.shape().value_bytes as usize) != (4, size_of_val(value)) {
         return Err(io::ErrorKind::InvalidInput.into());
@@ -57,14 +57,14 @@ pub fn put(map: &Map, index: u32, value: &[u32]) -> io::Result<()> {
     unsafe { attr.call(MAP_UPDATE_ELEM) }.map(drop)
 }
 
-/// Runs an XDP program `repeat` times on a frame that goes nowhere, as if `link` had received it. Gives the last verdict,
-/// and the ns that a run took.
+/// Test-runs an XDP program `repeat` times on a frame, as if `link` had received it. The frame is not transmitted. Returns the
+/// last verdict and the time per run in ns.
 pub fn run_at(program: &Program, link: u32, frame: &[u8], repeat: u32) -> io::Result<[u32; 2]> {
     let xdp_md = [0, frame.len() as u32, 0, link, 0, 0];
     let attr = Attr::new(program.fd() as u32).number(8, frame.len() as u32).pointer(16, frame.as_ptr());
     let mut attr =
         attr.number(32, repeat).number(40, size_of_val(&xdp_md) as u32).pointer(48, xdp_md.as_ptr());
-    // SAFETY: frame and context have the lengths that are said.
+    // SAFETY: the frame and the context have the stated lengths.
     unsafe { attr.call(PROG_TEST_RUN)? };
     Ok([4, 36].map(|at| u32::from_ne_bytes(attr.0.as_chunks().0[at / 4])))
 }

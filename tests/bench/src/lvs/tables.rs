@@ -1,4 +1,4 @@
-//! What was measured as markdown, and ours held against its aims.
+//! Formats the results as Markdown and compares Plinth's with its performance goals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -6,30 +6,30 @@ use std::fmt::Write;
 use super::subjects::{Rival, Subject, Way};
 use super::{Load, Moved};
 
-/// The most that a packet may cost where there are a million connections, against a thousand.
+/// The goal for the cost per packet with a million connections, as a maximum multiple of the cost with a thousand.
 const MILLION_AIM: f64 = 2.0;
-/// Against the bare forwarder.
+/// The goal for the cost per packet, as a maximum multiple of the bare forwarder's.
 const BARE_AIM: f64 = 1.3;
 
 /// One measurement.
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
-    /// CPU time for each that was delivered.
+    /// CPU time per delivered packet or connection.
     pub ns: f64,
-    /// The part of it that a process has used.
+    /// The part of `ns` that the director's process used.
     pub process_ns: f64,
-    /// Packets that came to our daemon.
+    /// The number of packets that reached Plinth's daemon.
     pub trapped: Option<u64>,
     pub moved: Moved,
-    /// Bytes, of ours.
+    /// Plinth's memory use, in bytes.
     pub memory: Option<u64>,
 }
 
-/// All of them, by round.
+/// All samples, by load, director and round.
 #[derive(Default)]
 pub struct Samples(BTreeMap<(Load, Subject), BTreeMap<u32, Sample>>);
 
-/// Values of the rounds; never none.
+/// The sorted values of all rounds. Never empty.
 struct Spread(Vec<f64>);
 
 impl Spread {
@@ -48,7 +48,7 @@ impl Spread {
     }
 }
 
-/// The most that ours may cost of what nftables does.
+/// Returns the goal for Plinth's cost, as a maximum fraction of the cost of nftables.
 fn nftables_aim(load: Load, way: Way) -> Option<f64> {
     match (load, way) {
         (Load::Steady | Load::Apart | Load::New, Way::Nat | Way::FullNat) => Some(0.25),
@@ -58,7 +58,7 @@ fn nftables_aim(load: Load, way: Way) -> Option<f64> {
     }
 }
 
-/// Two cells: a ratio, and what it says of an aim.
+/// Formats two cells: a ratio, and whether it meets its goal.
 fn judged(ratio: Option<Spread>, aim: Option<f64>) -> String {
     let Some(ratio) = ratio else { return " | ".to_owned() };
     let verdict =
@@ -75,7 +75,7 @@ impl Samples {
         Spread::of(self.0.get(&row)?.values().filter_map(value))
     }
 
-    /// Each round's against the other's of the same round.
+    /// Returns the cost ratios of `row` to `other`, comparing samples from the same round.
     fn ratio(&self, row: (Load, Subject), other: (Load, Subject)) -> Option<Spread> {
         let (own, other) = (self.0.get(&row)?, self.0.get(&other)?);
         Spread::of(own.iter().filter_map(|(round, sample)| Some(sample.ns / other.get(round)?.ns)))

@@ -1,5 +1,5 @@
-//! How fast all data are copied and compared, beside the limit: one thread that reads a disk into a socket, and one on the other machine
-//! that writes what comes to another disk.
+//! Measures the speed of a full resync and a verify. The baseline is one thread that reads a disk into a socket, and one thread
+//! on the other host that writes the received data to another disk.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -13,7 +13,7 @@ use interop::star::Star;
 use super::SIZE_BYTES;
 use super::pair::{Pair, THERE};
 
-/// Prints the table. `spare`: a file of the disks' size that may be written.
+/// Prints the table. `spare` is a file of the same size as the disks, which may be overwritten.
 pub fn run(star: &Star, pair: &Pair, spare: &Path, rounds: u32) -> Result<()> {
     pair.both("drbdadm net-options --verify-alg=crc32c r0")?;
     let ways: [(&str, &dyn Fn() -> Result<()>); 3] = [

@@ -1,7 +1,8 @@
-//! What a second copy costs: requests to a unit on a plain file and to one on a replicated device, beside the limits and beside qemu's
-//! quorum driver.
+//! Measures the cost of replication. Compares a LUN on a replicated device with a LUN on a plain file, with the baselines and
+//! with QEMU's quorum driver.
 //!
-//! Both nodes and the client share this machine's processors. All files are in memory, so that the layers are compared and no disk.
+//! Both nodes and the client share this host's CPUs. All files are in memory, so that the results reflect the software and not a
+//! disk.
 
 mod copies;
 mod pair;
@@ -23,17 +24,17 @@ use pair::{HERE, MIRRORED, PLAIN, Pair, THERE};
 const SIZE_BYTES: u64 = 2 << 30;
 const DEPTHS: [u32; 2] = [1, 32];
 const SECOND: &str = "the same by a session on another thread";
-/// Writes beside a copy: that is over soon.
+/// The maximum time for measuring writes during a resync, which finishes quickly.
 const DURING_RESYNC: Duration = Duration::from_secs(2);
 
-/// What a load came to.
+/// The result of one load.
 #[derive(Clone, Copy, Default)]
 struct Row {
     iops: f64,
-    /// Microseconds.
+    /// The median latency, in microseconds.
     median: f64,
     late: f64,
-    /// Of the node that is written to, and of its peer; microseconds for each request.
+    /// CPU time per request of the primary and of its peer, in microseconds.
     cpu: Option<(f64, f64)>,
 }
 
@@ -69,7 +70,7 @@ pub enum Table {
     Memory,
 }
 
-/// The tables: what it prints for docs/reference/performance.md.
+/// Runs the benchmark and prints the tables for docs/reference/performance.md.
 pub fn run(dir: &Path, time: Duration, rounds: u32, only: &[Table]) -> Result<()> {
     let wanted = |table: Table| only.is_empty() || only.contains(&table);
     let memory = tempfile::Builder::new().prefix("plinth-bench-").tempdir_in("/dev/shm");
@@ -115,7 +116,7 @@ pub fn run(dir: &Path, time: Duration, rounds: u32, only: &[Table]) -> Result<()
     })
 }
 
-/// The best round of each. They take turns, since the machine's speed changes.
+/// Returns the best round of each measurement. The measurements alternate because the host's speed varies.
 fn in_turns<const N: usize>(rounds: u32, measures: [&dyn Fn() -> Result<Row>; N]) -> Result<[Row; N]> {
     let mut best = [Row::default(); N];
     for _ in 0..rounds.max(1) {
@@ -143,7 +144,7 @@ fn mirrored(star: &Star, pair: &Pair, memory: &Path, writes: Pattern, how: (Dura
     let [plain, both, second, way] = in_turns(rounds, [&|| load(PLAIN), &|| load(MIRRORED), &second, &way])?;
     plain.print("writes", depth, "a file", &plain);
     if depth == 1 {
-        // What nobody can be faster than: the same, and another round trip to somebody who writes.
+        // The lower bound: a plain write plus one more round trip to a server that writes.
         let (median, late) = (plain.median + way.median, plain.late.max(way.late));
         Row { iops: 1e6 / median, median, late, cpu: None }.print("writes", depth, "the floor", &plain);
     }
@@ -152,7 +153,7 @@ fn mirrored(star: &Star, pair: &Pair, memory: &Path, writes: Pattern, how: (Dura
     Ok(())
 }
 
-/// A program on the other machine that takes 4 KiB, writes them to a file and says so.
+/// Measures a server on the other host that receives 4 KiB, writes it to a file and replies.
 fn bare(star: &Star, memory: &Path, writes: Pattern, time: Duration) -> Result<Row> {
     let (file, address) = (memory.join("plain.img"), SocketAddr::from((THERE.address(), 7790)));
     let start = |command: &mut std::process::Command| star.inside(THERE, || Ok(command.spawn()?));
@@ -164,7 +165,7 @@ fn bare(star: &Star, memory: &Path, writes: Pattern, time: Duration) -> Result<R
     Ok(Row { iops: outcome.iops(), median, late, cpu: None })
 }
 
-/// Writes while all data are copied to the peer: the round in the middle, by what that does to the 99th percentile.
+/// Measures writes during a full resync. Reports the round with the median increase in 99th percentile latency.
 fn during_resync(pair: &Pair, writes: Pattern, time: Duration, rounds: u32) -> Result<()> {
     let (time, mut all) = (time.min(DURING_RESYNC), Vec::new());
     for _ in 0..rounds.max(1) {
@@ -185,8 +186,8 @@ fn during_resync(pair: &Pair, writes: Pattern, time: Duration, rounds: u32) -> R
     Ok(())
 }
 
-/// What the activity log costs who writes one block after the other: with few extents it is written for each 4 MiB. With all extents of the
-/// device in it, it is not written again.
+/// Measures the activity log's cost for sequential writes. With few extents, the log is written for every 4 MiB. Once it holds
+/// all extents of the device, it is not written again.
 fn log_cost(pair: &Pair, time: Duration, rounds: u32) -> Result<()> {
     let with = |extents: u32| -> Result<Row> {
         pair.own.run("drbdadm detach r0")?;
@@ -194,7 +195,7 @@ fn log_cost(pair: &Pair, time: Duration, rounds: u32) -> Result<()> {
         pair.own.run(&format!("drbdsetup attach 0 {disk} {disk} internal --al-extents={extents}"))?;
         pair.settles()?;
         let pattern = Pattern { write: true, random: false, bytes: 64 << 10, depth: 8 };
-        // Once over all of it.
+        // Write the whole device once.
         pair.load(MIRRORED, pattern, Duration::from_secs(2))?;
         pair.load(MIRRORED, pattern, time)
     };
@@ -204,7 +205,7 @@ fn log_cost(pair: &Pair, time: Duration, rounds: u32) -> Result<()> {
     Ok(())
 }
 
-/// The most memory that a daemon has had, with a device of 100 TiB that is written all over without its peer.
+/// Measures the daemon's peak memory with a 100 TiB device that receives random writes while it has no peer.
 fn huge(star: &Star, dir: &Path, memory: &Path, time: Duration) -> Result<()> {
     let make = |path: &Path| {
         std::fs::remove_file(path)?;

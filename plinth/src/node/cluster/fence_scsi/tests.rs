@@ -1,4 +1,4 @@
-//! The agent against our own target, with three nodes.
+//! Tests the `fence_scsi` agent with three nodes against Plinth's own target.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ fn keys_are_those_of_rhcs() {
     }
 }
 
-/// A node of the cluster with a session of its own.
+/// A cluster node with its own iSCSI session.
 struct Host {
     id: NodeId,
     home: Home,
@@ -45,7 +45,7 @@ impl Host {
             shared: true,
             ..Connect::new("127.0.0.1", port, format!("iqn.2026-01.com.example:host{id}"))
         };
-        // Two paths: each is a registrant of its own.
+        // Two paths, each of which registers separately.
         initiator.login(&connect).unwrap();
         initiator.login(&Connect { qualifier: 1, ..connect }).unwrap();
         Host { id: NodeId(id), home, registry, initiator, registered: Registered::default() }
@@ -123,7 +123,7 @@ fn a_fenced_node_writes_nothing_and_the_others_go_on() {
     assert_eq!(three.write(), Err(IoErrorKind::ReservationConflict));
     assert!(three.disk().read(0, 512).is_ok() && one.write().is_ok() && two.write().is_ok());
     one.run(Verb::Off, 3, &[]).unwrap();
-    // Who was fenced learns it where it tries to fence somebody, and hurts nobody.
+    // A fenced node learns that it is fenced when it tries to fence another node, and the attempt has no effect.
     assert!(matches!(three.run(Verb::Off, 1, &[]), Err(NotFenced::Refused(_))));
     assert!(
         matches!(three.run(Verb::Status, 1, &[]), Err(NotFenced::Failed(_))),

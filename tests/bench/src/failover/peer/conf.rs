@@ -1,16 +1,16 @@
-//! What the peer's administrator writes: corosync.conf and the CIB.
+//! The configuration of the Pacemaker cluster: corosync.conf and the CIB.
 
 use interop::pair::{ADDRESSES, IQN};
 use interop::star::Host;
 
-/// The group with all of the target.
+/// The resource group that holds all of the target's resources.
 pub const GROUP: &str = "san";
-/// Its member that starts last.
+/// The group's member that starts last.
 pub const LAST: &str = "tickle";
-/// How the log tells that it has.
+/// The log text that shows that the last member has started.
 pub const STARTED: &str = "Result of start operation for tickle";
 
-/// Debian's file, for two nodes.
+/// Returns Debian's corosync.conf, adapted for two nodes.
 pub fn corosync(token: Option<u32>) -> String {
     let token = token.map(|ms| format!("  token: {ms}\n")).unwrap_or_default();
     let node = |id: u8| {
@@ -43,13 +43,13 @@ fn primitive(id: &str, agent: &str, monitor: &str, values: &[(&str, &str)]) -> S
     )
 }
 
-/// The address comes after the unit, so that no initiator meets half a target.
+/// Returns the CIB. The address starts after the LUN, so that no initiator reaches a partly configured target.
 pub fn cib() -> String {
     let stock = |name: &str| format!(r#"class="ocf" provider="heartbeat" type="{name}""#);
     let (address, tgt) = (ADDRESSES[0].to_string(), ("implementation", "tgt"));
     let unit = [tgt, ("target_iqn", IQN), ("lun", "1"), ("path", "/run/shared/disk")];
-    // Has the initiator notice at once that its connection is gone, not at TCP's next try. The protocol is a number since the agent
-    // looks for it in what iptables prints, and 1.8.9 prints that.
+    // Makes the initiator notice the lost connection immediately instead of at TCP's next retransmission. The protocol is numeric
+    // because the agent searches for it in the output of iptables, and iptables 1.8.9 prints the number.
     let tickle = [
         ("action", "unblock"),
         ("ip", &address),
@@ -79,7 +79,7 @@ pub fn cib() -> String {
         "60s",
         &[("pcmk_host_list", "node1 node2")],
     );
-    // Only a node that starts waits for dc-deadtime, 20 s by default; no takeover does.
+    // Only a starting node waits for dc-deadtime (20 s by default), so this does not affect takeovers.
     let options = pairs("options", &[("dc-deadtime", "3s")]);
     format!(
         r#"<cib validate-with="pacemaker-3.0" admin_epoch="0" epoch="1" num_updates="0"><configuration>

@@ -1,4 +1,5 @@
-//! A machine of the peer: tgtd, corosync and pacemaker from unpacked packages, in namespaces in which they seem to be installed.
+//! A host of the Pacemaker cluster. It runs tgtd, Corosync and Pacemaker from unpacked packages, in namespaces in which they
+//! appear to be installed.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -26,11 +27,11 @@ const PACKAGES: [&str; 8] = [
     "iptables",
 ];
 const LOGS: [&str; 2] = ["var/log/corosync/corosync.log", "var/log/pacemaker/pacemaker.log"];
-/// All of a program's environment: nothing of the caller's leads it out of its machine.
+/// A program's entire environment, so that no inherited variable can point outside its simulated host.
 const ENVIRONMENT: [&str; 4] = ["env", "-i", "PATH=/usr/sbin:/usr/bin", "TZ=UTC"];
 const DAY: u64 = 86_400;
 
-/// Where the packages are; fetches them the first time.
+/// Returns the directory of the unpacked packages. Downloads them on first use.
 pub fn unpacked() -> Result<PathBuf> {
     packages::require(&[("gawk", "gawk")])?;
     packages::unpacked(&PACKAGES, |root| {
@@ -41,18 +42,18 @@ pub fn unpacked() -> Result<PathBuf> {
     })
 }
 
-/// Dropped, it is killed.
+/// A simulated host. Its processes are killed on drop.
 pub struct Machine {
     home: PathBuf,
     network: String,
-    /// What boot.sh is told.
+    /// The arguments of boot.sh.
     arguments: [PathBuf; 6],
-    /// The parent of its first process, and that process.
+    /// The parent of the host's init process, and the init process.
     running: Option<(Guard, Pid)>,
 }
 
 impl Machine {
-    /// Machine 1 or 2, with its files in `dir`. It does not run yet.
+    /// Prepares host 1 or 2 with its files in `dir`, without starting it.
     pub fn make(star: &Star, id: u8, packages: &Path, dir: &Path, token: Option<u32>) -> Result<Machine> {
         let home = dir.join(id.to_string());
         std::fs::create_dir_all(home.join("run"))?;
@@ -72,7 +73,7 @@ impl Machine {
         Ok(Machine { home, network: format!("--net={}", network(id)), arguments, running: None })
     }
 
-    /// Starts it, and waits until its daemons are started.
+    /// Boots the host and waits until its daemons have been started.
     pub fn boot(&mut self) -> Result<()> {
         let own = ["--mount", "--propagation=slave", "--ipc", "--uts", "--pid", "--fork", "--kill-child"];
         let run = Run::new("nsenter").arg(&self.network).arg("unshare").args(own).args(ENVIRONMENT);
@@ -88,7 +89,7 @@ impl Machine {
         Ok(())
     }
 
-    /// SIGKILL for all of its processes; they are gone afterwards.
+    /// Kills all of the host's processes with SIGKILL and waits until they have exited.
     pub fn kill(&mut self) -> Result<()> {
         let (mut parent, first) = self.running.take().context("the machine does not run")?;
         ensure!(parent.runs(), "the machine has ended by itself\n{}", self.last_words());
@@ -97,14 +98,14 @@ impl Machine {
         Ok(())
     }
 
-    /// A command in it.
+    /// Builds a command that runs on the host.
     pub fn command(&self, words: &[&str]) -> Result<Run> {
         let (_, first) = self.running.as_ref().context("the machine does not run")?;
         let enter = Run::new("nsenter").arg(format!("--target={}", first.as_raw_nonzero()));
         Ok(enter.args(["--net", "--mount", "--ipc", "--uts", "--pid"]).args(ENVIRONMENT).args(words))
     }
 
-    /// What corosync and pacemaker have logged since then.
+    /// Returns the Corosync and Pacemaker log lines after `since`.
     pub fn lines(&self, since: Duration) -> Result<Vec<Line>> {
         let (mut lines, now) = (Vec::new(), now());
         for log in LOGS {
@@ -117,7 +118,7 @@ impl Machine {
         Ok(lines)
     }
 
-    /// The end of each log.
+    /// Returns the tail of each log.
     pub fn last_words(&self) -> String {
         let end =
             |log: &str| format!("{}:\n{}", self.home.join(log).display(), tail(&self.home.join(log), 25));
@@ -135,7 +136,7 @@ impl Drop for Machine {
     }
 }
 
-/// `Dec 17 09:23:33.123 text`, within half a day of `now`.
+/// Parses `Dec 17 09:23:33.123 text`, assuming that the time is within half a day of `now`.
 fn line(text: &str, now: Duration) -> Option<Line> {
     let parts: Vec<u64> =
         text.split_whitespace().nth(2)?.split([':', '.']).map(|n| n.parse().ok()).collect::<Option<_>>()?;

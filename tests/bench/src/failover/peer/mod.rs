@@ -1,5 +1,6 @@
-//! The peer: corosync, pacemaker and tgt on two machines, with the stock agents. It is spared two things that ours has to do: both
-//! tgtd have the same file, so that there is no replica to promote, and its power switch takes no time.
+//! The cluster that Plinth is compared with: Corosync, Pacemaker and tgt on two hosts, with the stock agents. It has two
+//! advantages over Plinth: both tgtd instances share one file, so there is no replica to promote, and its power fencing takes no
+//! time.
 
 mod conf;
 mod machine;
@@ -21,12 +22,12 @@ use testkit::wait::until;
 
 pub use machine::unpacked;
 
-/// Between two looks at the cluster, which cost it processor time.
+/// The interval between status queries, which cost the cluster CPU time.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// All of it. Dropped, its daemons end.
+/// The whole cluster. Its daemons are stopped on drop.
 pub struct Peer<'a> {
-    /// It ends first, while its target is still there.
+    /// Dropped first, while its target is still running.
     initiator: Node,
     machines: [Machine; 2],
     star: &'a Star,
@@ -34,7 +35,7 @@ pub struct Peer<'a> {
 }
 
 impl<'a> Peer<'a> {
-    /// Starts both machines, with corosync's own `token` or another.
+    /// Starts both hosts. If `token` is `None`, Corosync uses its default.
     pub fn start(star: &'a Star, programs: &Programs, dir: &Path, token: Option<u32>) -> Result<Self> {
         let (packages, shared) = (unpacked()?, dir.join("shared"));
         std::fs::create_dir_all(&shared)?;
@@ -54,12 +55,12 @@ impl<'a> Peer<'a> {
         Ok(self.machine(id).command(words)?.output()?.text())
     }
 
-    /// That of a node's controller.
+    /// Returns the state of a node's Pacemaker controller.
     fn state(&self, id: u8) -> Result<String> {
         self.says(id, &["crmadmin", "--timeout=1s", &format!("--status=node{id}")])
     }
 
-    /// Where the group runs, if both nodes are there and nothing is under way.
+    /// Returns the node that runs the group, if both nodes are online and the cluster is idle.
     fn owner(&self) -> Result<Option<u8>> {
         let status = self.says(1, &["crm_mon", "--one-shot"])?;
         ensure!(!status.contains("Failed Resource Actions"), "an agent has failed:\n{status}");
@@ -74,7 +75,7 @@ impl<'a> Peer<'a> {
         Ok((states.contains("S_IDLE") && states.contains("S_NOT_DC")).then_some(owner))
     }
 
-    /// Whether portblock has noted the connection that there is now.
+    /// Returns whether portblock has recorded the current connection.
     fn can_tickle(&self, owner: u8) -> Result<bool> {
         let address = ADDRESSES[0].to_string();
         let open = self.says(owner, &["ss", "-Htn", "state", "established", "src", &address])?;
@@ -114,7 +115,7 @@ impl Subject for Peer<'_> {
         })
     }
 
-    /// Never the DC, whose loss would cost an election as well.
+    /// Never chooses the DC, because losing it would also require an election.
     fn victim(&self) -> Result<u8> {
         let owner = self.well()?;
         if self.state(owner)?.contains("S_NOT_DC") {
@@ -135,7 +136,7 @@ impl Subject for Peer<'_> {
         let (machine, began) = (self.machine(id), now());
         machine.command(&["crm_resource", "-r", GROUP, "--move", &format!("--node=node{id}")])?.success()?;
         self.takes_over(id, began)?;
-        // Or the group would come back to this node after each of its crashes.
+        // Otherwise the group would move back to this node after each of the node's crashes.
         machine.command(&["crm_resource", "-r", GROUP, "--clear"])?.success().map(drop)
     }
 
