@@ -1,4 +1,4 @@
-//! The table as markdown, and the bars judged.
+//! Formats the results as Markdown and checks them against the performance goals.
 
 use std::fmt::Write;
 use std::ops::RangeInclusive;
@@ -7,16 +7,16 @@ use crate::cases::{CASES, Idle, Row};
 use crate::load::Outcome;
 use crate::server::Kind::{self, Bare, Before, Plinth, Tgt};
 
-/// What is compared: ours over the other's.
+/// The metric that a goal compares, as the ratio of Plinth's value to the other server's.
 #[derive(Clone, Copy)]
 enum Figure {
-    /// The server's CPU time for a command.
+    /// The server's CPU time per command.
     Cpu,
-    /// Commands in a second of the server's CPU time.
+    /// Commands per second of the server's CPU time.
     AtAFullCore,
-    /// Commands a second.
+    /// Commands per second.
     Rate,
-    /// At depth 1: the mean.
+    /// The mean latency at queue depth 1.
     Latency,
 }
 
@@ -40,7 +40,8 @@ impl Figure {
     }
 }
 
-/// Our case, the figure, whose it is compared with and in which case (the same without one), and what is enough.
+/// A goal: Plinth's case, the metric, the other server, its case (`None` for the same case), and the acceptable range of the
+/// ratio.
 type Bar = (&'static str, Figure, Kind, Option<&'static str>, RangeInclusive<f64>);
 
 const ANY: f64 = f64::INFINITY;
@@ -70,7 +71,8 @@ const BARS: &[Bar] = &[
     ("write-4k-qd1", Figure::Rate, Tgt, None, 2.0..=ANY),
 ];
 
-/// The whole report. Each figure is the median of all turns, and each ratio that of the ratios of neighbouring turns.
+/// Returns the whole report. Each value is the median of all time slices, and each ratio is the median of the ratios of adjacent
+/// slices.
 pub fn report(rows: &[Row], idle: &[Idle]) -> String {
     let kinds: Vec<Kind> =
         Kind::ALL.into_iter().filter(|&kind| rows.iter().any(|r| r.kind == kind)).collect();
@@ -125,7 +127,7 @@ fn median(mut all: Vec<f64>) -> Option<f64> {
     all.get(all.len() / 2).copied()
 }
 
-/// With three digits.
+/// Formats a number with three digits.
 fn short(number: f64) -> String {
     let decimals = usize::from(number < 100.0) + usize::from(number < 10.0);
     format!("{number:.decimals$}")

@@ -1,4 +1,5 @@
-//! The little of io_uring that both ends of the bench need: one ring, one thread, registered sockets and file.
+//! The minimal io_uring wrapper that the benchmark's client and server need: one ring, one thread, and registered sockets and
+//! file.
 
 use std::io;
 use std::os::fd::RawFd;
@@ -7,14 +8,14 @@ use std::time::{Duration, Instant};
 use io_uring::squeue::Flags;
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
 
-/// A ring of one thread.
+/// An io_uring that is used by one thread.
 pub struct Ring {
     ring: IoUring,
     spin: Duration,
 }
 
 impl Ring {
-    /// A ring with room for `entries` submissions. It spins for `spin` before it sleeps.
+    /// Creates a ring with `entries` submission entries. The ring spins for `spin` before it sleeps.
     pub fn new(entries: u32, spin: Duration) -> io::Result<Self> {
         let ring = IoUring::builder()
             .setup_single_issuer()
@@ -25,18 +26,18 @@ impl Ring {
         Ok(Ring { ring, spin })
     }
 
-    /// Registers these descriptors; requests name them by their place.
+    /// Registers the descriptors. Requests refer to them by index.
     pub fn register(&self, fds: &[RawFd]) -> io::Result<()> {
         self.ring.submitter().register_files(fds)
     }
 
-    /// Queues a submission, submitting first where there is no room.
+    /// Queues a submission. If the queue is full, submits the queued entries first.
     ///
     /// # Safety
-    /// What the entry points to must stay where it is, and unused, until its completion.
+    /// The memory that the entry points to must not be moved or used until its completion.
     pub unsafe fn push(&mut self, entry: &squeue::Entry) -> io::Result<()> {
         loop {
-            // SAFETY: the caller keeps what the entry points to.
+            // SAFETY: the caller keeps the memory that the entry points to valid.
             if unsafe { self.ring.submission().push(entry) }.is_ok() {
                 return Ok(());
             }
@@ -44,12 +45,12 @@ impl Ring {
         }
     }
 
-    /// Submits what is queued and waits until a completion is there; at most until `until`, where given.
+    /// Submits the queued entries and waits for a completion, or until the deadline `until` if one is given.
     pub fn wait(&mut self, until: Option<Instant>) -> io::Result<()> {
         if !self.spin.is_zero() {
             let end = Instant::now() + self.spin;
             loop {
-                // With deferred task work the kernel completes only inside an enter that asks for events.
+                // With deferred task work, the kernel posts completions only during an enter call that requests events.
                 self.enter(0)?;
                 if !self.ring.completion().is_empty() {
                     return Ok(());
@@ -79,7 +80,7 @@ impl Ring {
             queue.sync();
             queue.len() as u32
         };
-        // SAFETY: no argument is passed; what the queued entries point to is kept by those who pushed them.
+        // SAFETY: no argument is passed. The callers of `push` keep the memory of the queued entries valid.
         unsafe {
             self.ring.submitter().enter::<libc::sigset_t>(n, want, 1 /* IORING_ENTER_GETEVENTS */, None)
         }
@@ -120,7 +121,7 @@ pub fn read(file: u32, to: &mut [u8], offset: u64, user_data: u64) -> squeue::En
         .user_data(user_data)
 }
 
-/// Messages of a send, kept until it is complete.
+/// A scatter-gather message, which must be kept until its send completes.
 pub struct Message {
     iovecs: Vec<libc::iovec>,
     header: Box<libc::msghdr>,
@@ -134,22 +135,22 @@ impl Default for Message {
 }
 
 impl Message {
-    /// Forgets what it named.
+    /// Removes all buffers.
     pub fn clear(&mut self) {
         self.iovecs.clear();
     }
 
-    /// Adds bytes, which must stay until the send is complete.
+    /// Adds a buffer, which must remain valid until the send completes.
     pub fn add(&mut self, bytes: &[u8]) {
         self.iovecs.push(libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() });
     }
 
-    /// How many pieces it has.
+    /// Returns the number of buffers.
     pub fn len(&self) -> usize {
         self.iovecs.len()
     }
 
-    /// The header that names them all.
+    /// Returns the `msghdr` that describes all buffers.
     pub fn header(&mut self) -> &libc::msghdr {
         self.header.msg_iov = self.iovecs.as_mut_ptr();
         self.header.msg_iovlen = self.iovecs.len();

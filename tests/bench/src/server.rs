@@ -1,4 +1,4 @@
-//! The servers that are measured: stock tgtd, ours, and the bare ring; each pinned to one core.
+//! The servers under test: stock tgtd, Plinth and the bare ring server. Each is pinned to one core.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -19,27 +19,27 @@ use crate::wire::{Bare, Iscsi};
 pub const SERVER_CORE: usize = 0;
 /// The core of every client.
 pub const CLIENT_CORE: usize = 1;
-/// The one target.
+/// The IQN of the only target.
 pub const TARGET: &str = "iqn.2026-11.bench.plinth:target";
 
-/// Which server.
+/// A server under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// Stock tgtd.
     Tgt,
-    /// An earlier build of ours.
+    /// An earlier build of Plinth.
     Before,
-    /// Ours.
+    /// The current build of Plinth.
     Plinth,
-    /// The limit.
+    /// The bare ring server, which is the baseline.
     Bare,
 }
 
 impl Kind {
-    /// In the table's order.
+    /// All servers, in the table's order.
     pub const ALL: [Kind; 4] = [Kind::Tgt, Kind::Before, Kind::Plinth, Kind::Bare];
 
-    /// For the table.
+    /// Returns the name used in the table.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Tgt => "tgt",
@@ -50,12 +50,12 @@ impl Kind {
     }
 }
 
-/// A program, and what comes before its own arguments.
+/// A program and its leading arguments.
 #[derive(Clone, Debug)]
 pub struct Program {
-    /// The file.
+    /// The executable.
     pub path: PathBuf,
-    /// Arguments that choose what it is.
+    /// The arguments that select a command of a multi-call binary.
     pub first: Vec<String>,
 }
 
@@ -67,45 +67,45 @@ impl Program {
     }
 }
 
-/// Where everything is.
+/// The programs and files of a benchmark run.
 #[derive(Debug)]
 pub struct Places {
-    /// tgtd and tgtadm of each target that there is.
+    /// The tgtd and tgtadm of each available target.
     pub programs: BTreeMap<Kind, (Program, Program)>,
-    /// What is behind the units.
+    /// The LUNs' backing files.
     pub files: Files,
-    /// A folder for logs.
+    /// The directory for logs.
     pub dir: PathBuf,
 }
 
-/// What a target is started with.
+/// The configuration of a target.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
-    /// What its units are.
+    /// The backing store of the LUNs.
     pub store: Store,
-    /// They have the numbers from 1 to this one.
+    /// The number of LUNs, which are numbered from 1.
     pub units: u32,
-    /// With more than one, it has the client's core too.
+    /// The number of reactors. With more than one, the target also uses the client's core.
     pub reactors: u32,
-    /// Our units have that among their bsopts.
+    /// Whether Plinth's LUNs have `zero-copy` in their bsopts.
     pub zero_copy: bool,
 }
 
 /// A running server.
 pub struct Server {
-    /// Which.
+    /// The kind of server.
     pub kind: Kind,
     child: Child,
     portal: SocketAddr,
 }
 
 impl Server {
-    /// Its process.
+    /// Returns the server's process ID.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// The URL of a unit, for libiscsi's tools.
+    /// Returns the URL of a LUN, for libiscsi's tools.
     pub fn url(&self, lun: u32) -> String {
         format!("iscsi://{}/{TARGET}/{lun}", self.portal)
     }
@@ -115,14 +115,14 @@ impl Server {
         let (daemon, adm) =
             places.programs.get(&kind).with_context(|| format!("no daemon of {}", kind.name()))?;
         let port = testkit::ports::reserve_port();
-        // tgtd takes control ports up to 32767.
+        // tgtd accepts control ports up to 32767.
         let control = (port % 30_000 + 1_000).to_string();
         let log = File::create(places.dir.join(format!("{}.log", kind.name())))?;
         let mut command = daemon.command();
         command.args(["-f", "-C", &control, "--iscsi", &format!("portal=127.0.0.1:{port}")]);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let cores: &[usize] = if setup.reactors > 1 { &[SERVER_CORE, CLIENT_CORE] } else { &[SERVER_CORE] };
-        // Ours has a reactor for each core that it may run on.
+        // Plinth starts one reactor for each core that it may run on.
         let child = spawn_pinned(&mut command, cores)?;
         let mut server = Server { kind, child, portal: SocketAddr::from((Ipv4Addr::LOCALHOST, port)) };
         let lld = ["--lld", "iscsi", "--mode"];
@@ -136,7 +136,7 @@ impl Server {
             Ok(result.inspect_err(|error| last_error = format!("{error:#}")).ok())
         });
         created.with_context(|| format!("last error of tgtadm: {last_error}"))?;
-        // Two of ours have the same files.
+        // The two builds of Plinth share the same files.
         let own =
             [(kind == Kind::Before, "allow-in-use"), (kind != Kind::Tgt && setup.zero_copy, "zero-copy")];
         let own = own.iter().filter(|(is_on, _)| *is_on).map(|(_, word)| *word).collect::<Vec<_>>().join(":");
@@ -151,7 +151,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Starts the bare ring for so many connections.
+    /// Starts the bare ring server for `connections` connections.
     pub fn bare(
         places: &Places,
         (store, lun): (Store, u32),
@@ -164,7 +164,7 @@ impl Server {
         Server::bare_on(portal, &places.files.of(store, lun)?, connections, spin_us, start)
     }
 
-    /// The same on a file, wherever `start` puts it.
+    /// Starts the bare ring server on `file`. `start` spawns the process and decides where it runs.
     pub fn bare_on(
         portal: SocketAddr,
         file: &Path,
@@ -184,7 +184,7 @@ impl Server {
         Ok(Server { kind: Kind::Bare, child, portal })
     }
 
-    /// A session for the load generator: socket, wire and the unit's size.
+    /// Opens a session for the load generator. Returns the socket, the protocol and the LUN's size.
     pub fn session(&self, who: u32, lun: u32, places: &Places) -> Result<(TcpStream, Box<dyn Wire>, u64)> {
         if self.kind != Kind::Bare {
             let (socket, wire, size) = Iscsi::login(self.portal, TARGET, lun, who)?;
@@ -193,7 +193,7 @@ impl Server {
         Ok((self.connect()?, Box::new(Bare), places.files.size(lun)))
     }
 
-    /// A connection to the bare ring, once it listens.
+    /// Connects to the bare ring server, waiting until it listens.
     pub fn connect(&self) -> Result<TcpStream> {
         let socket =
             until(DEFAULT_TIMEOUT, "the bare ring listens", || Ok(TcpStream::connect(self.portal).ok()))?;

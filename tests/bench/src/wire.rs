@@ -1,4 +1,4 @@
-//! The two wires of the load generator: the bare server's 48 bytes, and iSCSI.
+//! The load generator's two wire protocols: the bare server's 48-byte headers, and iSCSI.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -13,7 +13,7 @@ use iscsi::serial::Serial;
 use crate::bare;
 use crate::load::{Out, Pattern, Wire};
 
-/// The bare server's.
+/// The bare server's protocol.
 pub struct Bare;
 
 impl Wire for Bare {
@@ -35,7 +35,7 @@ pub struct Iscsi {
     cmd_sn: Serial,
     exp_stat_sn: Serial,
     max_cmd_sn: Serial,
-    /// What the target takes in one data segment.
+    /// The largest data segment that the target accepts.
     segment: u32,
     first_burst: u32,
     max_burst: u32,
@@ -44,7 +44,7 @@ pub struct Iscsi {
     bytes: u32,
 }
 
-/// A login's keys and what this side asks for: what libiscsi asks for too.
+/// The login keys to offer, which match those of libiscsi.
 const KEYS: &[(&str, &str)] = &[
     ("SessionType", "Normal"),
     ("HeaderDigest", "None"),
@@ -64,7 +64,8 @@ const KEYS: &[(&str, &str)] = &[
 ];
 
 impl Iscsi {
-    /// Connects and logs in to `target`, as the initiator number `who`, for unit `lun`; also its size in bytes.
+    /// Connects and logs in to `target` as initiator number `who`. Returns the socket, the session and the size of `lun` in
+    /// bytes.
     pub fn login(portal: SocketAddr, target: &str, lun: u32, who: u32) -> Result<(TcpStream, Iscsi, u64)> {
         let mut socket = TcpStream::connect(portal).with_context(|| format!("connect to {portal}"))?;
         socket.set_nodelay(true)?;
@@ -146,7 +147,7 @@ impl Iscsi {
         Ok(())
     }
 
-    /// Clears the unit attentions and asks for the size.
+    /// Clears the unit attentions and reads the LUN's capacity.
     fn capacity(&mut self, socket: &mut TcpStream) -> Result<u64> {
         let mut cdb = [0; 16];
         (cdb[0], cdb[1], cdb[13]) = (0x9e, 0x10, 32);

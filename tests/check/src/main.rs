@@ -52,7 +52,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// The steps that a level's name, and optionally some step names, stand for.
+/// Returns the steps selected by a level name and optional step names.
 fn select(arguments: &[&str]) -> Result<Vec<&'static Step>> {
     let (level, names) = match arguments {
         ["quick", names @ ..] => (Level::Quick, names),
@@ -68,7 +68,7 @@ fn select(arguments: &[&str]) -> Result<Vec<&'static Step>> {
     Ok(steps.into_iter().filter(|step| names.is_empty() || names.contains(&step.name)).collect())
 }
 
-/// Runs every step, also after one has failed, and prints a summary.
+/// Runs every step, even after a failure, and prints a summary.
 fn run(steps: &[&Step]) -> ExitCode {
     if let Err(error) = std::env::set_current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")) {
         eprintln!("error: cannot change into the repository: {error}");

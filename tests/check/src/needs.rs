@@ -1,4 +1,4 @@
-//! What tests need from the machine. A test says so in its name: `needs_root`, or `needs_PROGRAM`.
+//! The requirements of tests on the host. A test declares them in its name: `needs_root` or `needs_PROGRAM`.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -24,9 +24,9 @@ const PROGRAMS: &[(&str, &str)] = &[
 
 /// Tests that cannot run here.
 pub struct Skip {
-    /// A part of their names.
+    /// A substring of the tests' names.
     pub pattern: String,
-    /// What is missing.
+    /// The missing requirement.
     pub reason: String,
 }
 
@@ -39,7 +39,7 @@ fn missing<'a>(programs: &'a [(&str, &str)]) -> impl Iterator<Item = (&'a str, &
     programs.iter().copied().filter(move |(program, _)| !exists(program))
 }
 
-/// As root, installs what is missing, so that nothing is skipped. Otherwise returns what has to be skipped.
+/// As root, installs the missing programs so that nothing is skipped. Otherwise returns the tests to skip.
 pub fn satisfy() -> Result<Vec<Skip>> {
     if !is_root()? {
         let root =
@@ -71,7 +71,7 @@ pub fn has_cargo_command(name: &str) -> bool {
     output(&mut command(&format!("cargo {name} --version"))).is_ok()
 }
 
-/// Builds and installs `cargo NAME` unless it is there.
+/// Builds and installs `cargo NAME` unless it is already installed.
 pub fn install_cargo_command(name: &str, version: &str) -> Result<()> {
     if has_cargo_command(name) {
         return Ok(());

@@ -9,10 +9,10 @@ use crate::Result;
 use crate::command::{command, output, run};
 use crate::needs::{self, Skip};
 
-/// The versions that are installed on a machine that has none.
+/// The versions to install if the tools are missing.
 const NEXTEST_VERSION: &str = "0.9.143";
 const DENY_VERSION: &str = "0.19.0";
-/// The names of the tests that are not part of the quick level. nextest's default profile leaves out the same.
+/// Name patterns of the tests that are not part of the quick level. nextest's default profile excludes the same tests.
 const SUITES: [&str; 3] = ["interop::", "e2e::", "libfuzzer::"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,7 +144,7 @@ fn suites(profile: &str) -> Result<String> {
     }
     needs::satisfy()?;
     needs::install_cargo_command("nextest", NEXTEST_VERSION)?;
-    // Most cases wait for timers. .config/nextest.toml gives those that compute two of these slots.
+    // Most cases wait for timers. .config/nextest.toml assigns two slots to each CPU-bound case.
     let slots = 2 * std::thread::available_parallelism()?.get();
     cargo(&format!("nextest run --locked --workspace --tests --profile {profile} --test-threads {slots}"))
 }

@@ -1,5 +1,5 @@
-//! The program that libFuzzer drives. The runner builds it, with coverage flags, and says in `PLINTH_FUZZ_TARGET` which target
-//! the inputs are for.
+//! The program that libFuzzer drives. The runner builds it with coverage flags and selects the fuzz target through
+//! `PLINTH_FUZZ_TARGET`.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

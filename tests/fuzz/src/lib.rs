@@ -1,16 +1,16 @@
-//! Fuzz targets: every parser of bytes that come from the kernel, a network, a disk or a user's file.
+//! Fuzz targets for every parser of data from the kernel, the network, a disk or a user's file.
 //!
-//! | part | what it is |
+//! | part | purpose |
 //! |---|---|
-//! | [`targets`] | one small file a target: a function of bytes that panics where something is wrong |
-//! | `corpus/TARGET/` | a few handmade inputs, replayed by `cargo test -p plinth-fuzz` with simple mutations |
+//! | [`targets`] | one small file per target, with a function that takes bytes and panics if it finds a bug |
+//! | `corpus/TARGET/` | a few seed inputs, replayed by `cargo test -p plinth-fuzz` with simple mutations |
 //! | `src/main.rs` | the runner: `cargo run -p plinth-fuzz -- --target pdu --seconds 60` |
-//! | `src/harness.rs` | the program that libFuzzer drives, built by the runner alone |
+//! | `src/harness.rs` | the program that libFuzzer drives, built only by the runner |
 //!
-//! The runner needs neither a nightly toolchain nor cargo-fuzz: LLVM's coverage pass is a stable code generation option,
-//! and libFuzzer comes as a crate (it is C++, so a C++ compiler has to be there).
+//! The runner needs neither a nightly toolchain nor cargo-fuzz, because LLVM's coverage pass is a stable code generation option
+//! and libFuzzer is available as a crate. libFuzzer is written in C++, so a C++ compiler is required.
 //!
-//! A new target is a file in `src/targets/` and a line in [`TARGETS`].
+//! To add a target, add a file in `src/targets/` and an entry in [`TARGETS`].
 
 pub mod targets;
 
@@ -18,30 +18,30 @@ use std::path::{Path, PathBuf};
 
 pub use targets::TARGETS;
 
-/// One thing to fuzz.
+/// A fuzz target.
 #[derive(Clone, Copy)]
 pub struct Target {
-    /// Its name on the command line and in `corpus/`.
+    /// The name used on the command line and in `corpus/`.
     pub name: &'static str,
-    /// What it feeds.
+    /// A description of the fuzzed input.
     pub about: &'static str,
-    /// Bytes of an input at most.
+    /// The maximum input size, in bytes.
     pub input_bytes_max: usize,
-    /// Takes one input; a panic is a finding.
+    /// Runs one input. A panic is a finding.
     pub run: fn(&[u8]),
 }
 
-/// The target of that name; [`targets::SELF_CHECK`] among them.
+/// Looks up a target by name, including [`targets::SELF_CHECK`].
 pub fn target(name: &str) -> Option<Target> {
     TARGETS.iter().chain([&targets::SELF_CHECK]).find(|target| target.name == name).copied()
 }
 
-/// The folder of this crate in the source tree.
+/// Returns this crate's directory in the source tree.
 pub fn home() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Where the handmade inputs of `target` are.
+/// Returns the directory of the seed inputs of `target`.
 pub fn seeds(target: &str) -> PathBuf {
     home().join("corpus").join(target)
 }

@@ -1,4 +1,4 @@
-//! Builds the harness with coverage, runs targets for a time, and says how to see a finding again.
+//! The fuzz runner. It builds the harness with coverage, runs targets for a set time, and prints how to reproduce each finding.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a program with files and processes")]
 
 use std::fs;
@@ -38,7 +38,7 @@ struct Args {
     self_check: bool,
 }
 
-/// LLVM's coverage pass as libFuzzer wants it; what cargo-fuzz passes too. The pass and its arguments are stable options.
+/// The LLVM coverage flags that libFuzzer needs, which cargo-fuzz also passes. The pass and its arguments are stable options.
 const COVERAGE: &[&str] = &[
     "-Cpasses=sancov-module",
     "-Cllvm-args=-sanitizer-coverage-level=4",
@@ -47,7 +47,7 @@ const COVERAGE: &[&str] = &[
     "-Cllvm-args=-sanitizer-coverage-trace-compares",
 ];
 
-/// An input that takes longer hangs.
+/// An input that takes longer than this counts as a hang.
 const INPUT_SECONDS_MAX: u32 = 10;
 
 fn main() -> ExitCode {
@@ -107,7 +107,7 @@ fn run(args: &Args) -> Result<bool> {
     Ok(failed == 0)
 }
 
-/// Runs `target` and prints how it went; whether nothing was found.
+/// Runs `target` and prints the result. Returns true if nothing was found.
 fn judge(harness: &Path, target: &Target, seconds: u64, seed: u32) -> Result<bool> {
     println!("{}: {} for {seconds} s", target.name, target.about);
     let Some((finding, log)) = fuzz_one(harness, target, seconds, seed)? else {
@@ -116,7 +116,7 @@ fn judge(harness: &Path, target: &Target, seconds: u64, seed: u32) -> Result<boo
     };
     let file = finding.strip_prefix(repository()?).unwrap_or(&finding).display();
     let why = reason(&log);
-    // In one piece: others print, too.
+    // Print in one call, because other workers also print.
     let log: String = log.iter().map(|line| format!("  | {line}\n")).collect();
     println!(
         "{log}FAILED {name}: {why}\n  To see it again: cargo run -p plinth-fuzz -- --target {name} --replay {file}",
@@ -125,7 +125,7 @@ fn judge(harness: &Path, target: &Target, seconds: u64, seed: u32) -> Result<boo
     Ok(false)
 }
 
-/// What went wrong, in one line: of a run on another machine, that may be all that is left.
+/// Summarises the failure in one line, which may be all that remains of a run on another machine.
 fn reason(log: &[String]) -> String {
     let first = log.iter().position(|line| line.contains("panicked at") || line.contains("ERROR: libFuzzer"));
     log.iter().skip(first.unwrap_or(0)).take(2).map(|line| line.trim()).collect::<Vec<_>>().join(" ")
@@ -140,7 +140,7 @@ fn repository() -> Result<&'static Path> {
     home().ancestors().nth(2).context("tests/fuzz is two levels below the repository")
 }
 
-/// Builds the harness in a build folder of its own, since everything in it is instrumented.
+/// Builds the harness in a separate build directory, because all of its code is instrumented.
 fn build() -> Result<PathBuf> {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
     let rustc = Command::new("rustc").arg("-vV").output().context("rustc -vV")?;
@@ -149,7 +149,7 @@ fn build() -> Result<PathBuf> {
         version.lines().find_map(|line| line.strip_prefix("host: ")).context("rustc -vV names no host")?;
     let dir = repository()?.join("build/fuzz");
     println!("building the harness in {}", dir.display());
-    // Naming the host as --target keeps the flags from build scripts and procedural macros.
+    // Passing the host as --target stops the flags from applying to build scripts and procedural macros.
     let status = Command::new(cargo)
         .current_dir(repository()?)
         .args([
@@ -172,7 +172,7 @@ fn build() -> Result<PathBuf> {
     Ok(dir.join(host).join("fuzz/fuzz-harness"))
 }
 
-/// Runs `target`; the file of what was found and libFuzzer's last words, if anything was.
+/// Runs `target`. If there is a finding, returns its input file and the tail of libFuzzer's log.
 fn fuzz_one(
     harness: &Path,
     target: &Target,
@@ -192,12 +192,12 @@ fn fuzz_one(
         .arg(format!("-seed={seed}"))
         .arg(format!("-max_len={}", target.input_bytes_max))
         .arg(format!("-artifact_prefix={}/", artifacts.display()))
-        // A hang is a finding, and so is growth.
+        // Hangs and excessive memory use are findings too.
         .arg(format!("-timeout={INPUT_SECONDS_MAX}"))
         .args(["-rss_limit_mb=1024", "-use_value_profile=1", "-print_final_stats=1", "-verbosity=0"])
         .env("RUST_BACKTRACE", "0")
         .arg(&corpus);
-    // What is found goes into the first folder; seeds are only read.
+    // libFuzzer writes new inputs to the first directory, and only reads the seeds.
     if seeds(target.name).is_dir() {
         command.arg(seeds(target.name));
     }
@@ -209,7 +209,7 @@ fn fuzz_one(
         println!("{}: {executions} inputs, {} kept", target.name, files(&corpus)?.len());
         return Ok(None);
     }
-    // libFuzzer gives a finding the name of its hash: one that was found before is no new file.
+    // libFuzzer names a finding by its hash, so a repeated finding creates no new file.
     let told = log.lines().find_map(|line| line.split("Test unit written to ").nth(1)).map(PathBuf::from);
     let new = files(&artifacts)?.into_iter().find(|file| !before.contains(file));
     let Some(file) = new.or(told) else { bail!("the harness failed without a finding:\n{log}") };
@@ -223,7 +223,8 @@ fn fuzz_one(
     Ok(Some((file, tail)))
 }
 
-/// Whether an input is done within its time on a processor. libFuzzer goes by the clock, which also runs while others have the machine.
+/// Returns whether an input finishes within the limit in CPU time. libFuzzer uses wall-clock time, which also passes while other
+/// processes use the CPU.
 fn is_quick(harness: &Path, target: &Target, input: &Path) -> Result<bool> {
     let output = Command::new("prlimit")
         .arg(format!("--cpu={INPUT_SECONDS_MAX}"))
@@ -240,7 +241,8 @@ fn files(dir: &Path) -> Result<Vec<PathBuf>> {
     fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
 }
 
-/// Whether the planted bug is found: coverage and comparisons reach libFuzzer. That takes less than a second.
+/// Returns whether the planted bug is found, which shows that libFuzzer receives coverage and comparison data. This takes less
+/// than a second.
 fn self_check(harness: &Path) -> Result<bool> {
     let target = fuzz::targets::SELF_CHECK;
     let found = fuzz_one(harness, &target, 60, 1)?;

@@ -1,4 +1,4 @@
-//! Every seed through its target, as it is and mutated, without libFuzzer: what a change breaks at once is seen at once.
+//! Runs every seed through its target without libFuzzer, unchanged and mutated, to catch obvious regressions immediately.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "a test reads its files")]
 
 use std::fs;
@@ -19,7 +19,7 @@ fn inputs(target: &Target) -> Vec<Vec<u8>> {
     files.iter().map(|file| fs::read(file).unwrap()).collect()
 }
 
-/// Changes a few bytes, cuts, doubles or joins.
+/// Applies a few random mutations: changing, inserting or removing bytes, truncating, or appending part of `other`.
 fn mutate(input: &mut Vec<u8>, other: &[u8], random: &mut SeededRandom) {
     for _ in 0..=random.below(4) {
         let at = random.below(input.len() as u64 + 1) as usize;

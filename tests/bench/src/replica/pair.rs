@@ -1,4 +1,4 @@
-//! Two nodes with a network namespace each, one replicated device, and a target on the first of them.
+//! Two nodes in separate network namespaces, with one replicated device and a target on the first node.
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,10 +16,10 @@ use crate::cpu;
 use crate::load::{Load, Outcome, Pattern};
 use crate::wire::Iscsi;
 
-/// The primary, on whose machine the client is too, and its peer.
+/// The primary's host, which also runs the client. `THERE` is the peer's host.
 pub const HERE: Host = Host(1);
 pub const THERE: Host = Host(2);
-/// Units of the target: a plain file, and the replicated device.
+/// The target's LUNs: a plain file and the replicated device.
 pub const PLAIN: u32 = 1;
 pub const MIRRORED: u32 = 2;
 
@@ -41,7 +41,7 @@ impl Side {
         Ok(run.success()?.stdout)
     }
 
-    /// Begins a resync or a verify, and waits for its end without asking again and again.
+    /// Starts a resync or verify, and waits for it to finish without polling.
     pub fn sees_through(&self, line: &str) -> Result<()> {
         self.run(line)?;
         self.run("drbdsetup wait-sync 0").map(drop)
@@ -52,7 +52,7 @@ impl Side {
         until(Duration::from_secs(120), what, says)
     }
 
-    /// Bytes that differ.
+    /// Returns the number of out-of-sync bytes.
     pub fn out_of_sync(&self) -> Result<u64> {
         let said = self.run("drbdsetup status r0 --statistics")?;
         let kib = said.split("out-of-sync:").nth(1).and_then(|rest| rest.split_whitespace().next());
@@ -60,14 +60,14 @@ impl Side {
     }
 }
 
-/// See the module.
+/// The primary and its peer.
 pub struct Pair {
     pub own: Side,
     pub peer: Side,
 }
 
 impl Pair {
-    /// Both have the same data, and the units are there.
+    /// Starts both nodes, completes the initial sync and creates the LUNs.
     pub fn start(star: &Star, dir: &Path, memory: &Path) -> Result<Pair> {
         let pair = Pair::on(star, dir, memory, fill)?;
         for side in [&pair.own, &pair.peer] {
@@ -81,7 +81,7 @@ impl Pair {
         Ok(pair)
     }
 
-    /// The daemons alone, with disks that `make` makes.
+    /// Starts only the daemons, with disks created by `make`.
     pub fn on(star: &Star, dir: &Path, memory: &Path, make: fn(&Path) -> Result<()>) -> Result<Pair> {
         let programs = Programs::locate(Make::Ours, dir)?;
         let disk = |name: &str| memory.join(format!("{name}.img"));
@@ -93,12 +93,12 @@ impl Pair {
             let own = dir.join(name);
             std::fs::create_dir_all(own.join("root/etc/tgt"))?;
             if host == HERE {
-                // There is a target, too.
+                // This node also runs a target.
                 std::fs::write(own.join("root/etc/tgt/targets.conf"), "")?;
             }
             std::fs::write(own.join("root/etc/drbd.conf"), &text)?;
             make(&disk(name))?;
-            // Its handlers have to know who it is, too.
+            // The daemon's handlers also need the node name.
             let around = vec!["env".to_owned(), format!("__DRBD_NODE__={name}")];
             let place = Place { around, namespace: Some(star.namespace(host)) };
             Ok(Side { name, node: Node::start_in(&programs, &own, place)?, disk: disk(name) })
@@ -106,7 +106,7 @@ impl Pair {
         Ok(Pair { own: start(HOSTS[0])?, peer: start(HOSTS[1])? })
     }
 
-    /// Makes the units, the plain one on a file that `make` makes.
+    /// Creates the LUNs. `make` creates the plain LUN's file.
     pub fn serve(&self, memory: &Path, make: fn(&Path) -> Result<()>) -> Result<()> {
         let file = memory.join("plain.img");
         make(&file)?;
@@ -122,25 +122,25 @@ impl Pair {
         Ok(())
     }
 
-    /// The same command on both nodes.
+    /// Runs a command on both nodes.
     pub fn both(&self, line: &str) -> Result<()> {
         self.own.run(line)?;
         self.peer.run(line).map(drop)
     }
 
-    /// Waits until nothing is copied or compared.
+    /// Waits until no resync or verify is running.
     pub fn settles(&self) -> Result<()> {
         self.peer.waits_for("disk:UpToDate\n  peer role:Primary\n    replication:Established")?;
         self.own.waits_for("replication:Established peer-disk:UpToDate")
     }
 
-    /// Puts a load on a unit, first for half a second that does not count. A session that is alone has the replicator's thread.
+    /// Measures a load on a LUN after half a second of warm-up. As the only session, it runs on the replicator's thread.
     pub fn load(&self, lun: u32, pattern: Pattern, time: Duration) -> Result<Row> {
         self.has_no_sessions()?;
         self.measure(lun, pattern, time)
     }
 
-    /// The same as a second session, which has another thread.
+    /// Measures the same load on a second session, which runs on a different thread.
     pub fn second_load(&self, lun: u32, pattern: Pattern, time: Duration) -> Result<Row> {
         self.has_no_sessions()?;
         let _first = Iscsi::login(PORTAL.into(), IQN, lun, 0)?;
@@ -159,7 +159,7 @@ impl Pair {
         let peer = self.peer.node.pid()?;
         let (before, began) = (cpu::process_time(peer)?, Instant::now());
         let outcome: Outcome = load.run(Duration::from_millis(500), time)?;
-        // The peer's time has the first half second in it, too.
+        // The peer's CPU time includes the warm-up, so scale it.
         let share = outcome.wall.as_secs_f64() / began.elapsed().as_secs_f64();
         let used = (cpu::process_time(peer)? - before).as_secs_f64() * share;
         let [median, late, _] = outcome.latency_us.map(f64::from);
@@ -168,7 +168,7 @@ impl Pair {
     }
 }
 
-/// Holes would be copied by a word.
+/// Fills a file with non-zero data, because a resync would transfer holes as short messages without data.
 pub fn fill(path: &Path) -> Result<()> {
     let mut file = std::fs::File::create(path)?;
     let chunk: Vec<u8> = (0..1 << 20).map(|i: u32| (i.wrapping_mul(0x9e37_79b9) >> 23) as u8 | 1).collect();

@@ -1,4 +1,5 @@
-//! The peer that runs without a module: qemu's quorum driver over a local file and the NBD export of a daemon on the other machine, under fio.
+//! A comparison that needs no kernel module: fio on QEMU's quorum driver, which mirrors a local file and an NBD export on the
+//! other host.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -12,7 +13,7 @@ use testkit::wait::until;
 use super::pair::{THERE, fill};
 use super::{DEPTHS, Row, SIZE_BYTES, in_turns};
 
-/// A process that ends with the bench.
+/// A process that is killed on drop.
 struct Daemon(Child);
 
 impl Drop for Daemon {
@@ -27,7 +28,7 @@ fn storage_daemon(socket: &Path, arguments: &[String]) -> Result<Daemon> {
     command.args(arguments).arg("--pidfile").arg(socket.with_extension("pid"));
     let daemon = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
     let daemon = Daemon(daemon.context("start qemu-storage-daemon")?);
-    // That is written once its exports are there.
+    // The daemon writes its PID file once its exports exist.
     let is_there = || Ok(socket.with_extension("pid").exists().then_some(()));
     until(Duration::from_secs(10), "qemu-storage-daemon listens", is_there)?;
     Ok(daemon)
@@ -48,7 +49,7 @@ fn file(node: &str, path: &Path) -> Result<[String; 2]> {
     Ok(["--blockdev".to_owned(), file])
 }
 
-/// Prints its rows.
+/// Runs the measurements and prints their rows.
 pub fn run(star: &Star, memory: &Path, time: Duration, rounds: u32) -> Result<()> {
     let at = |name: &str| -> PathBuf { memory.join(name) };
     let (plain, both, far) = (at("plain.sock"), at("both.sock"), THERE.address());

@@ -1,6 +1,7 @@
-//! A change of a group with many LVs: our commands and lvm2's in turns on the same devices, which are in memory.
+//! Measures changing a volume group with many LVs. Plinth's and lvm2's commands alternate on the same in-memory devices.
 //!
-//! Neither has to be started for each command: ours run in this process, and lvm2 is one that takes line after line.
+//! Neither starts a process per command: Plinth's commands run in this process, and a single lvm2 process reads one command per
+//! line.
 
 use std::time::{Duration, Instant};
 
@@ -18,9 +19,9 @@ use clvm_volume::{Amount, Occasion};
 use interop::lvm::Twin;
 
 const COUNTS: [u32; 3] = [100, 1_000, 10_000];
-/// Commands of each round. The median of all counts.
+/// Repetitions per round. The result is the median of all of them.
 const TIMES: u32 = 3;
-/// What the commit of the largest group may take.
+/// The goal for the commit time of the largest group.
 const MOST: Duration = Duration::from_millis(20);
 
 /// Prints the table.
@@ -71,7 +72,7 @@ fn does(twin: &mut Twin, is_ours: bool, line: &str) -> Result<Duration> {
     Ok(took)
 }
 
-/// A group of so many LVs. Gives the bytes of its text.
+/// Creates a group of `count` LVs and returns the size of its metadata text in bytes.
 fn fill(twin: &Twin, count: u32) -> Result<usize> {
     for line in ["pvcreate --metadatasize 16m P0", "vgcreate -s 64k vg P0"] {
         let said = twin.ours(line);
@@ -97,7 +98,7 @@ fn fill(twin: &Twin, count: u32) -> Result<usize> {
     Ok(twin.rig.group()?.text.len())
 }
 
-/// What follows once a command has decided: the next text is printed, read again and checked, and written with its three flushes.
+/// Times only the commit: the new metadata text is formatted, parsed again, checked, and written with its three flushes.
 fn alone(twin: &Twin) -> Result<Duration> {
     let open = |device: &interop::lvm::Device| clvm_store::open(device.path.as_ref());
     let looked = look(twin.rig.devices.iter().map(open).collect::<Result<_, _>>()?, look::LIMIT);

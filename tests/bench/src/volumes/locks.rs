@@ -1,4 +1,5 @@
-//! What locks cost. One thread runs all nodes, and what they say to each other is carried at once; times are those of its processor.
+//! Measures the cost of DLM locks. One thread runs all nodes and delivers their messages immediately. Times are that thread's CPU
+//! time.
 
 use std::time::Duration;
 
@@ -12,23 +13,23 @@ use rustix::time::{ClockId, clock_gettime};
 use super::sessions;
 
 const LOCKS: u32 = 1_000_000;
-/// Of a lockspace that loses a node.
+/// The numbers of locks in a lockspace that loses a node.
 const HELD: [u32; 3] = [10_000, 100_000, 1_000_000];
-/// Local locks that one core is to take and free in a second, and what the recovery of most locks may take.
+/// The goals: local lock/unlock pairs per second on one core, and seconds to recover the largest number of locks.
 const AIMS: (f64, f64) = (1e6, 2.0);
 const NOW: Mono = Mono::from_nanos(1_000_000_000);
 
-/// Seconds of processor time: what else runs on the machine does not count.
+/// Returns this thread's CPU time in seconds, which excludes other load on the host.
 fn spent() -> f64 {
     let t = clock_gettime(ClockId::ThreadCPUTime);
     t.tv_sec as f64 + t.tv_nsec as f64 / 1e9
 }
 
-/// Nodes that hear and say everything at once.
+/// Nodes whose messages are delivered immediately.
 struct Nodes {
     all: Vec<Option<Lockspace>>,
     place: u64,
-    /// Frames and their bytes.
+    /// The number of frames delivered, and their total size in bytes.
     carried: (u64, u64),
     done: u64,
 }
@@ -70,7 +71,7 @@ impl Nodes {
         self.all[node].as_mut().expect("it is there")
     }
 
-    /// Until nobody has anything to say.
+    /// Delivers messages until no node has any left to send.
     fn carry(&mut self) {
         loop {
             let mut moved = false;
@@ -147,7 +148,7 @@ fn local() -> f64 {
     slowest
 }
 
-/// Lock, conversion and unlock of names that another node is master of; 100 at a time.
+/// Measures lock, convert and unlock on resources mastered by another node, in batches of 100.
 fn remote() {
     let mut nodes = Nodes::new(2, 0);
     let names: Vec<_> = (0..).map(name).filter(|n| nodes.node(0).master(n) == NodeId(1)).take(100).collect();
@@ -183,8 +184,8 @@ fn remote() {
     assert_eq!(nodes.done, u64::from(count), "each of them ended");
 }
 
-/// Three nodes have so many locks. One is lost, which was master of a third of them: what the others need until all is as before, from its
-/// loss, and from the moment at which it is fenced.
+/// Spreads `locks` locks over three nodes, then fails the node that masters a third of them. Returns the survivors' recovery time
+/// in two parts: after the failure, and after the fencing.
 fn recovery(locks: u32) -> (f64, f64) {
     let mut nodes = Nodes::new(3, 0);
     nodes.each(|machine| machine.tick(NOW + Duration::from_secs(1)));

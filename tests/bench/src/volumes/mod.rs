@@ -1,4 +1,4 @@
-//! Volume groups: what a change of a large one costs beside lvm2, what a volume costs its users, and what locks cost.
+//! Measures volume groups: changing a large group compared with lvm2, the I/O overhead of volumes, and the cost of locks.
 
 mod commits;
 mod locks;
@@ -17,7 +17,7 @@ pub struct Wishes {
     only: Vec<String>,
 }
 
-/// The tables: what it prints for docs/reference/performance.md.
+/// Runs the benchmark and prints the tables for docs/reference/performance.md.
 pub fn run(wishes: &Wishes, dir: &Path, time: Duration, rounds: u32) -> Result<()> {
     let wants =
         |name: &str| wishes.only.is_empty() || wishes.only.iter().any(|only| name.contains(only.as_str()));

@@ -1,5 +1,5 @@
-//! What locks cost their users: lock managers as the daemon has them, with their threads and encrypted connections over the loopback device.
-//! All nodes share this machine's processors, and times are those of the clock.
+//! Measures locks as clients see them. The lock managers run as in the daemon, with their threads and encrypted connections over
+//! loopback. All nodes share this host's CPUs, and times are wall-clock times.
 
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
@@ -9,15 +9,15 @@ use ha_dlm::{Flags, LockId, Mode, Name, Status};
 use ha_kit::Nodes;
 use ha_locks::session::{Ask, Heard, Session};
 
-/// After which a lock manager has not answered.
+/// Timeout for a lock manager's reply.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Locks that are asked for at a time, where many are.
+/// The number of locks requested per batch.
 const BATCH: u32 = 1000;
-/// For how long a rate is measured.
+/// The duration of each rate measurement.
 const TIME: Duration = Duration::from_millis(500);
 const LOCKSPACE: &str = "rates";
 
-/// A session, and what ended of it: the lock, where that went well.
+/// A lock session and its completions. Each completion is the lock's ID on success, or `None`.
 struct User(Session, Receiver<Vec<Option<LockId>>>);
 
 impl User {
@@ -43,7 +43,7 @@ impl User {
         Ok(User(nodes.node(node).open(LOCKSPACE, 0, hear)?, told))
     }
 
-    /// Asks for all of that, and waits for the end.
+    /// Submits all requests and waits for them to complete.
     fn does(&self, asks: Vec<Ask>) -> Result<Vec<LockId>> {
         let count = asks.len();
         self.0.submit(asks)?;
@@ -66,7 +66,7 @@ fn lock(number: u32, mode: Mode) -> Ask {
     Ask::Lock { name, mode, flags: Flags::NONE, token: 0 }
 }
 
-/// The numbers of names that a node decides on, as node 1 knows.
+/// Returns the numbers of `count` resource names that `master` masters, according to node 1.
 fn mastered(nodes: &Nodes, master: u32, count: u32) -> Result<Vec<u32>> {
     let mut all = Vec::new();
     for number in 0..count * 20 + 100 {
@@ -79,16 +79,16 @@ fn mastered(nodes: &Nodes, master: u32, count: u32) -> Result<Vec<u32>> {
     Err(anyhow!("node {master} is master of too little"))
 }
 
-/// Nodes with a user each, of which each is master of its share.
+/// Starts `count` nodes with one client each, and waits until each node masters its share of the resources.
 fn cluster(count: u32) -> Result<(Nodes, Vec<User>)> {
     let nodes = Nodes::start(count).map_err(|why| anyhow!(why))?;
     let users = (1..=count).map(|node| User::new(&nodes, node)).collect::<Result<_>>()?;
-    // Masters look once a second whom to give something.
+    // Masters rebalance resources once per second.
     std::thread::sleep(Duration::from_millis(1500));
     Ok((nodes, users))
 }
 
-/// Locks, conversions and unlocks a second, so many at a time, of names that `master` decides on.
+/// Returns the locks, conversions and unlocks per second on resources mastered by `master`, in batches of `batch`.
 fn rate((nodes, users): &(Nodes, Vec<User>), master: u32, batch: u32) -> Result<f64> {
     let (user, names) = (&users[0], mastered(nodes, master, batch)?);
     let (began, mut count) = (Instant::now(), 0);
@@ -110,7 +110,8 @@ fn rate((nodes, users): &(Nodes, Vec<User>), master: u32, batch: u32) -> Result<
 pub fn rates(rounds: u32) -> Result<()> {
     println!("| at a time | its own master, a second | another node is, a second |\n|---:|---:|---:|");
     let cluster = cluster(3)?;
-    // A master would give names to who uses them most. While a node is to be fenced it does not, and grants as ever.
+    // Masters normally migrate resources to the node that uses them most. While a node awaits fencing they do not, but they still
+    // grant locks.
     cluster.0.lose(3);
     std::thread::sleep(TIME);
     for batch in [1, 100, BATCH] {
@@ -124,7 +125,8 @@ pub fn rates(rounds: u32) -> Result<()> {
     Ok(())
 }
 
-/// Three nodes have so many locks. One is lost, and fenced at once: seconds until both others have been granted names that it held.
+/// Spreads `locks` locks over three nodes, then fails and immediately fences one node. Returns the seconds until both survivors
+/// have been granted resources that it held.
 pub fn recovery(locks: u32) -> Result<f64> {
     let (nodes, users) = cluster(3)?;
     for first in (0..locks).step_by(3 * BATCH as usize) {
@@ -136,7 +138,7 @@ pub fn recovery(locks: u32) -> Result<f64> {
     let began = Instant::now();
     nodes.lose(3);
     nodes.fence(3);
-    // Of all masters: the lost one, and those who had to take its locks away.
+    // These resources cover all masters: the failed node, and the survivors that had to remove its locks.
     let asks = |at: u32| (0..BATCH).map(|n| lock(6 * n + 3 * at + 2, Mode::Ex)).collect();
     (0..).zip(&users[..2]).try_for_each(|(at, user)| user.0.submit(asks(at)))?;
     users[..2].iter().try_for_each(|user| user.hears(BATCH as usize).map(drop))?;
@@ -153,7 +155,7 @@ pub fn recovery(locks: u32) -> Result<f64> {
         users[1].0.try_lock(theirs, Mode::Ex, Flags::NONE, 1)?.is_none(),
         "a lock of node 1 was forgotten"
     );
-    // All of them forget their locks now, and not while something else is measured.
+    // Make all nodes free their locks now, not during a later measurement.
     for node in 1..=3 {
         nodes.lose(node);
         nodes.evict(node);

@@ -1,5 +1,5 @@
-//! What a volume costs its users: units of one target on a plain file, and on volumes of each kind. The files are in memory, so that the
-//! layers are compared and no disk.
+//! Measures the I/O overhead of volumes, using LUNs of one target on a plain file and on each type of volume. The files are in
+//! memory, so that the results reflect the software and not a disk.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::wire::Iscsi;
 const IQN: &str = "iqn.2026-11.org.plinth.bench:volumes";
 const SIZE_MIB: u64 = 256;
 
-/// Units, with what they lie on.
+/// The label and the backing store of each LUN.
 const UNITS: [(&str, &str); 6] = [
     ("a file", "plain.img"),
     ("linear", "/dev/vg/linear"),
@@ -37,7 +37,7 @@ pub fn run(dir: &Path, time: Duration, rounds: u32) -> Result<()> {
     let memory = tempfile::Builder::new().prefix("plinth-bench-").tempdir_in("/dev/shm");
     let memory = memory.context("a folder in /dev/shm")?;
     let (node, portal) = serve(dir, memory.path())?;
-    // Thin volumes get their blocks, and what a snapshot is of is copied.
+    // Write every LUN first, to allocate the thin volume's blocks and copy the origin's data into the snapshot.
     for lun in 1..=UNITS.len() as u32 {
         once(&node, portal, lun, PATTERNS[3].1, time.max(Duration::from_secs(2)))?;
     }
@@ -70,9 +70,9 @@ fn serve(dir: &Path, memory: &Path) -> Result<(Node, SocketAddr)> {
     std::fs::create_dir_all(etc.join("tgt"))?;
     std::fs::create_dir_all(etc.join("lvm"))?;
     std::fs::create_dir_all(memory.join("disks"))?;
-    // There is a target, too.
+    // The node also runs a target.
     std::fs::write(etc.join("tgt/targets.conf"), "")?;
-    // Below /dev, files are no disks.
+    // Regular files under /dev are not treated as disks.
     let scan = dir.join("disks");
     std::os::unix::fs::symlink(memory.join("disks"), &scan)?;
     std::fs::write(etc.join("lvm/lvm.conf"), format!("devices {{ scan = [ \"{}\" ] }}\n", scan.display()))?;

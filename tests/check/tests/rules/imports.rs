@@ -1,5 +1,5 @@
-//! Files of different folders do not import each other in a circle: each folder can be read, tested and moved without those
-//! that stand on it. A folder and those below it are one matter.
+//! Checks that there are no import cycles between directories, so that each directory can be read, tested and moved without its
+//! dependents. Imports between a directory and its subdirectories are exempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use anyhow::Result;
 use syn::visit::{self, Visit};
 use syn::{ItemUse, Path, UseTree};
 
-/// A module with the paths that it names, from the root of its crate.
+/// A module and the paths that it refers to, relative to the crate root.
 #[derive(Clone, Debug)]
 pub struct Module {
     path: Vec<String>,
@@ -15,7 +15,7 @@ pub struct Module {
 }
 
 impl Module {
-    /// Reads the module `path` out of its file.
+    /// Parses the source text of the module `path`.
     pub fn parse(path: Vec<String>, text: &str) -> Result<Self> {
         let mut module = Module { path, named: BTreeSet::new() };
         module.visit_file(&syn::parse_file(text)?);
@@ -28,7 +28,7 @@ impl Module {
             Some("crate") => &[][..],
             Some("self") => &self.path[..],
             Some("super") => &self.path[..self.path.len().saturating_sub(above)],
-            // A module below this one, or another crate: the latter is none of the modules.
+            // A submodule or another crate. A path into another crate matches no module.
             _ => &self.path[..],
         };
         let rest = words
@@ -66,7 +66,7 @@ impl<'ast> Visit<'ast> for Module {
     }
 }
 
-/// Each circle between unrelated folders, as the imports that make it.
+/// Returns the imports that form a cycle between unrelated directories.
 pub fn circles(modules: &[Module]) -> Vec<String> {
     let all: BTreeSet<&[String]> = modules.iter().map(|m| &m.path[..]).collect();
     let mut uses: BTreeMap<&[String], BTreeMap<&[String], String>> = BTreeMap::new();
@@ -96,7 +96,7 @@ pub fn circles(modules: &[Module]) -> Vec<String> {
         .collect()
 }
 
-/// A module with others below it is its own folder's.
+/// Returns the directory of a module. A module with submodules belongs to its own directory.
 fn folder<'a>(path: &'a [String], all: &BTreeSet<&[String]>) -> &'a [String] {
     let has_below = all.iter().any(|other| other.len() > path.len() && other.starts_with(path));
     if has_below { path } else { &path[..path.len() - 1] }

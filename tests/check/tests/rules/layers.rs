@@ -1,20 +1,20 @@
-//! A crate uses only what stands below it (ARCHITECTURE.md, Layers), and the crates of L1 to L3 depend on nothing that brings a
-//! runtime, a socket, a file or a thread with it.
+//! Checks that a crate depends only on lower layers (ARCHITECTURE.md, Layers), and that crates in L1 to L3 depend on nothing that
+//! provides a runtime, sockets, files or threads.
 //!
-//! Each crate says its place itself, in `package.metadata.plinth.layer`: L1 < L2 < L3 < L4 < L5 < T. Within a layer a crate stands beside
-//! the others and may not use them, unless it says a step: L4.1 stands below L4.2, and both below those that say L4 alone. Crates of T are
-//! tests: they may use all others and one another, and a crate's own tests may use them as kits.
+//! Each crate declares its layer in `package.metadata.plinth.layer`: L1 < L2 < L3 < L4 < L5 < T. Crates in the same layer may not
+//! depend on each other unless they declare a sublayer: L4.1 is below L4.2, and both are below plain L4. Layer T holds test
+//! crates. They may depend on all crates, including each other, and any crate's tests may use them.
 
 use std::fmt;
 
 /// A layer, lowest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Layer {
-    /// Common ground.
+    /// Common utilities.
     L1,
-    /// Formats: bytes to types and back.
+    /// Formats: encoding and decoding.
     L2,
-    /// Machines without input and output of their own.
+    /// State machines that perform no I/O.
     L3,
     /// Engines: threads, sockets, disks.
     L4,
@@ -37,13 +37,13 @@ impl Layer {
         })
     }
 
-    /// Whether crates of this layer must be free of input and output.
+    /// Whether crates of this layer must not perform I/O.
     fn sans_io(self) -> bool {
         self <= Self::L3
     }
 }
 
-/// Where a crate stands: its layer, and its step there. Without a step it stands above those that have one.
+/// A crate's layer and sublayer. A crate without a sublayer is above all sublayers of its layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     layer: Layer,
@@ -51,7 +51,7 @@ pub struct Place {
 }
 
 impl Place {
-    /// Reads `L4` or `L4.1`.
+    /// Parses `L4` or `L4.1`.
     pub fn parse(text: &str) -> Option<Self> {
         let (layer, step) = match text.split_once('.') {
             None => (text, u8::MAX),
@@ -73,7 +73,7 @@ impl fmt::Display for Place {
 /// One dependency of a crate, as its manifest names it.
 #[derive(Clone, Debug)]
 pub struct Dependency {
-    /// The package.
+    /// The package name.
     pub name: String,
     /// Whether it is a crate of this workspace.
     pub workspace: bool,
@@ -84,24 +84,24 @@ pub struct Dependency {
 /// One crate of the workspace.
 #[derive(Clone, Debug)]
 pub struct Crate {
-    /// The package.
+    /// The package name.
     pub name: String,
-    /// What `package.metadata.plinth.layer` says.
+    /// The value of `package.metadata.plinth.layer`.
     pub layer: Option<String>,
     /// Its direct dependencies.
     pub dependencies: Vec<Dependency>,
 }
 
-/// A rule that is broken.
+/// A violation of the layer rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Violation {
-    /// The crate says no layer.
+    /// The crate declares no layer.
     NoLayer { name: String },
-    /// The crate says a layer that there is not.
+    /// The crate declares a layer that does not exist.
     UnknownLayer { name: String, layer: String },
-    /// The crate uses one that does not stand below it.
+    /// The crate depends on a crate that is not below it.
     Upward { name: String, at: Place, uses: String, uses_at: Place },
-    /// A crate of L1 to L3 depends on something that does input and output.
+    /// A crate in L1 to L3 depends on a package that performs I/O.
     Io { name: String, layer: Layer, uses: String },
 }
 
@@ -131,7 +131,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Packages that bring a runtime, sockets, files or threads; no direct dependency of L1 to L3.
+/// Packages that provide a runtime, sockets, files or threads. Crates in L1 to L3 may not depend on them directly.
 pub const IO_PACKAGES: &[&str] = &[
     "async-io",
     "async-std",

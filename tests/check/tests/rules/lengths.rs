@@ -1,13 +1,14 @@
-//! A file does one job: it has at most [`LINES_MAX`] lines without its tests. (The length of functions is clippy's to check.)
+//! Checks that a file has at most [`LINES_MAX`] lines, excluding its tests, to keep it to one purpose. Clippy checks the length
+//! of functions.
 
 use super::sources::Source;
 
-/// Lines of a file, its test module aside.
+/// The maximum number of lines in a file, excluding its test module.
 pub const LINES_MAX: usize = 800;
-/// Lines of a file that has nothing but tests.
+/// The maximum number of lines in a file that contains only tests.
 pub const TEST_LINES_MAX: usize = 1000;
 
-/// What is wrong with it, if anything.
+/// Returns a message if the file is too long.
 pub fn check(source: &Source) -> Option<String> {
     let max = if source.is_test() { TEST_LINES_MAX } else { LINES_MAX };
     let lines = source.product().lines().count();

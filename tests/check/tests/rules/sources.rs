@@ -10,35 +10,35 @@ use super::imports::Module;
 /// A source file.
 #[derive(Clone, Debug)]
 pub struct Source {
-    /// The crate's folder.
+    /// The crate's directory.
     folder: String,
-    /// The file below it.
+    /// The path relative to the crate's directory.
     pub path: String,
     pub text: String,
 }
 
 impl Source {
-    /// A file `path` of the crate in `folder`.
+    /// Creates the source file `path` of the crate in `folder`.
     pub fn new(folder: &str, path: &str, text: String) -> Self {
         Self { folder: folder.to_owned(), path: path.to_owned(), text }
     }
 
-    /// Its path, as messages have it.
+    /// Returns the path to show in messages.
     pub fn shown(&self) -> String {
         format!("{}/{}", self.folder, self.path)
     }
 
-    /// Whether it is there for tests alone.
+    /// Whether the file contains only tests.
     pub fn is_test(&self) -> bool {
         self.path.split(['/', '.']).any(|part| part == "tests")
     }
 
-    /// Its text without the test module at its end.
+    /// Returns the text without the trailing test module.
     pub fn product(&self) -> &str {
         self.text.find("#[cfg(test)]\nmod tests {").map_or(&self.text, |at| &self.text[..at])
     }
 
-    /// The module that it is; none for a test, and for the root of a crate, which only says what there is.
+    /// Parses the file as a module. Returns `None` for tests and for crate roots, which only declare modules.
     pub fn module(&self) -> Option<Result<Module>> {
         let inner = self.path.strip_prefix("src/")?.strip_suffix(".rs")?;
         if self.is_test() || inner.starts_with("bin/") || ["lib", "main"].contains(&inner) {
@@ -49,7 +49,7 @@ impl Source {
     }
 }
 
-/// All of the crate in `folder`, by path.
+/// Returns all source files of the crate in `folder`, sorted by path.
 pub fn sources(root: &Path, folder: &Path) -> Result<Vec<Source>> {
     let shown = folder.strip_prefix(root).unwrap_or(folder).display().to_string();
     let mut sources = Vec::new();

@@ -1,10 +1,10 @@
-//! What resource agents say of themselves: any text is read or refused.
+//! Fuzzes resource agent metadata. Any text must be parsed or rejected.
 
 use ha_agents::Metadata;
 
 use crate::Target;
 
-/// The output of `meta-data`.
+/// The input is the output of `meta-data`.
 pub const TARGET: Target =
     Target { name: "agents", about: "the descriptions of resource agents", input_bytes_max: 8192, run };
 

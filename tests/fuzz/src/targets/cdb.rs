@@ -1,5 +1,6 @@
-//! SCSI commands on logical units in memory: no command panics, stays for ever, waits for nobody, or says more than the
-//! initiator takes, alone or beside others, on thin, removable, read-only and plain units, with reservations and copies.
+//! Fuzzes SCSI commands on in-memory logical units. No command may panic, run forever, deadlock, or return more data than the
+//! initiator expects. Commands run alone or concurrently, on thin, removable, read-only and plain LUNs, with reservations and
+//! copies.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -15,8 +16,9 @@ use scsi::{
 
 use crate::Target;
 
-/// A byte that chooses the unit; then for each command a byte (nexus, whether it runs beside the next ones), the bytes that
-/// it takes (in units of 64), the length of its CDB, and of its data (in units of 8), and both.
+/// The first input byte selects the LUN's configuration. Each command then has one byte each for: the nexus and whether it runs
+/// concurrently with the next commands, the expected data-in length (in units of 64 bytes), the CDB length, and the data-out
+/// length (in units of 8 bytes). The CDB and the data follow.
 pub const TARGET: Target = Target {
     name: "cdb",
     about: "SCSI commands with their parameter lists, on units in memory",
@@ -54,7 +56,7 @@ struct Running {
     task: Task,
     nexus: u64,
     expected_in: u32,
-    /// What it is resumed with; none while it waits.
+    /// The input to resume the task with, or `None` while it waits.
     input: Option<Input>,
     woken: Arc<AtomicBool>,
     replied: bool,
@@ -131,7 +133,7 @@ impl Executor {
             engine.paths.push(engine.units.0[0].attach(&nexus));
             drop(engine.units.0[1].attach(&nexus));
         }
-        // Past the attention that every nexus meets first.
+        // Clear the initial unit attention of every nexus.
         for id in 0..NEXUSES {
             engine.start(id, &[0; 6], &[], 0);
             engine.drain();
@@ -163,7 +165,7 @@ impl Executor {
         });
     }
 
-    /// Steps all tasks in turn until they are over.
+    /// Steps all tasks in turn until they have finished.
     fn drain(&mut self) {
         for _ in 0..STEPS_MAX {
             if self.tasks.is_empty() {
@@ -196,7 +198,7 @@ impl Executor {
         panic!("no end: {:?}", self.tasks.iter().map(|t| &t.task).collect::<Vec<_>>());
     }
 
-    /// One step of a task; whether it is over.
+    /// Runs one step of a task. Returns whether the task has finished.
     fn step(&mut self, i: usize, input: Input) -> bool {
         let running = &mut self.tasks[i];
         let woken = Arc::clone(&running.woken);
@@ -210,7 +212,7 @@ impl Executor {
             Step::Io { on, op } => self.io(on.as_ref(), op),
             Step::Abort(victims) => {
                 self.abort(i, &victims);
-                // Indices moved: the task that asked is found by having no input.
+                // The requesting task has no input yet, and is resumed with this one.
                 Input::Aborted
             }
             Step::Persist => {
@@ -241,8 +243,8 @@ impl Executor {
         false
     }
 
-    /// What the engine does for PREEMPT AND ABORT: the victims' tasks are gone without a reply. They keep their places in the
-    /// list, so that the caller's indices hold, as tasks that are asked for nothing but to be over.
+    /// Imitates the engine's handling of PREEMPT AND ABORT, which drops the victims' tasks without a reply. Each is replaced by a
+    /// trivial task, so that the caller's indices stay valid.
     fn abort(&mut self, by: usize, victims: &Victims) {
         let id = NexusId(self.tasks[by].nexus);
         for i in 0..self.tasks.len() {
@@ -285,7 +287,7 @@ impl Executor {
         assert_eq!(self.context.completions.run(), 1);
         let request = sink.0.borrow_mut().take();
         let Some(mut request) = request else { panic!("the request did not come back") };
-        // What a task asks of its device, the device can do: refusals come before.
+        // A task must reject invalid commands before it issues I/O, so the device never fails a request.
         assert!(request.result.is_ok(), "{:?}", request.result);
         Input::Io {
             result: Ok(()),
@@ -294,7 +296,7 @@ impl Executor {
         }
     }
 
-    /// What APTPL keeps can be read back.
+    /// Checks that the state persisted for APTPL can be restored.
     fn durable(&self) {
         let state = self.units.0[0].durable_state();
         let device = MemoryDevice::new(BYTES, 512);

@@ -1,4 +1,4 @@
-//! Authentication: nobody gets in but by the right response.
+//! Fuzzes CHAP authentication, which must succeed only with the correct response.
 
 use base::random::SeededRandom;
 use iscsi::chap::{Account, Algorithm, InitiatorAuth, TargetAuth};
@@ -8,8 +8,8 @@ use iscsi::text::{Repeats, Text, TextLimits, TextWriter};
 
 use crate::Target;
 
-/// A byte that chooses the role; then texts, each ended by an empty line. The value `$R` stands for the right response to the
-/// challenge that the machine sent last.
+/// The first input byte selects the role. Texts follow, separated by newlines. The value `$R` is replaced by the correct response
+/// to the state machine's last challenge.
 pub const TARGET: Target = Target {
     name: "chap",
     about: "AuthMethod and CHAP, of target and initiator",
@@ -31,7 +31,7 @@ enum Side {
 
 fn run(input: &[u8]) {
     let Some((&choice, rest)) = input.split_first() else { return };
-    // Challenges hang on the input, so that no input can learn the response to one of them.
+    // Challenges depend on the input, so that the fuzzer cannot learn the response to a fixed challenge.
     let seed =
         rest.iter().fold(u64::from(choice), |seed, &b| (seed ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3));
     let mut random = SeededRandom::new(seed);
@@ -83,7 +83,7 @@ fn run(input: &[u8]) {
             }
             Ok(_) => {}
             Err(error) => {
-                // An input that holds the word may see it again, as a user's name for one.
+                // If the input contains the word, the error may repeat it, for example as a user name.
                 let said = rest.windows(6).any(|word| word == b"sesame");
                 assert!(said || !error.to_string().contains("sesame"), "a secret in an error: {error}");
                 assert!(!error.login_status().is_success());
@@ -99,7 +99,7 @@ fn run(input: &[u8]) {
 fn right_response(sent: &Text) -> Option<String> {
     let identifier = u8::try_from(value::number(sent.get("CHAP_I")?)?).ok()?;
     let challenge = value::binary(sent.get("CHAP_C")?, 1024)?;
-    // An initiator's challenge comes without CHAP_A; the length tells enough, as its input chose it.
+    // An initiator's challenge has no CHAP_A. Its length identifies the algorithm, which the input chose.
     let algorithm = match sent.get("CHAP_A") {
         Some(code) => Algorithm::from_code(value::number(code)?)?,
         None => Algorithm::ALL.into_iter().find(|a| a.digest_len() == challenge.len())?,

@@ -1,12 +1,12 @@
-//! cluster.conf and what fence agents print: any text is read or refused at a place in it, what was read comes back from what
-//! is written, and a change of the text is a change of what it says.
+//! Fuzzes cluster.conf and fence agent output. Any text must be parsed, or rejected at a valid position. A parsed configuration
+//! must round-trip, and an edit of the text must take effect in the parsed configuration.
 
 use ha_conf::agent::{Metadata, read_input};
 use ha_conf::{NewNode, PROBLEMS_MAX, Parameters, Problem};
 
 use crate::Target;
 
-/// A file.
+/// The input is one file.
 pub const TARGET: Target =
     Target { name: "cluster", about: "cluster.conf and fence agents' metadata", input_bytes_max: 8192, run };
 

@@ -1,4 +1,5 @@
-//! targets.conf with its includes: whatever a file holds, it is read or refused at a place, and includes come to an end.
+//! Fuzzes targets.conf and its includes. Any content must be parsed or rejected with a position, and include processing must
+//! terminate.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -12,7 +13,7 @@ use target_control::config::{Files, load};
 
 use crate::Target;
 
-/// The text of targets.conf; after a zero byte, that of `conf.d/a.conf`, and after another one, that of `conf.d/b.conf`.
+/// The input is the text of targets.conf, `conf.d/a.conf` and `conf.d/b.conf`, separated by zero bytes.
 pub const TARGET: Target =
     Target { name: "config", about: "targets.conf with includes", input_bytes_max: 8192, run };
 

@@ -1,4 +1,5 @@
-//! Lines of the node daemon's control socket: each is a question or an error, and what it asks for is read as the daemon does.
+//! Fuzzes the node daemon's control socket. Each line must yield a request or an error, and request bodies are parsed as in the
+//! daemon.
 
 use std::io::BufReader;
 
@@ -7,17 +8,17 @@ use initiator_engine::api::Connect;
 
 use crate::Target;
 
-/// The lines.
+/// The input is a sequence of lines.
 pub const TARGET: Target =
     Target { name: "control", about: "lines of plinthd's control socket", input_bytes_max: 4096, run };
 
 fn run(input: &[u8]) {
-    // A small buffer, so that lines come in pieces.
+    // Use a small buffer, so that lines arrive in pieces.
     let mut lines = BufReader::with_capacity(16, input);
     for _ in 0..=input.len() {
         match read_line::<Question>(&mut lines) {
             Ok(Some(question)) => {
-                // Most of what is asked is this.
+                // This type covers most of what requests contain.
                 if let Ok(connect) = serde_json::from_value::<Connect>(question.body) {
                     let again = serde_json::to_value(&connect).and_then(serde_json::from_value::<Connect>);
                     assert_eq!(again.map(|c| format!("{c:?}")).ok(), Some(format!("{connect:?}")));

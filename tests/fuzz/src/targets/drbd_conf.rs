@@ -1,10 +1,11 @@
-//! drbd.conf: any text is read or refused at lines that it has, and what was read comes back from what is printed.
+//! Fuzzes drbd.conf. Any text must be parsed, or rejected at valid line numbers. A parsed configuration must round-trip through
+//! its dump.
 
 use replicator_conf::{Configuration, Node, PROBLEMS_MAX, Problem, Source, dump, dump_xml, read};
 
 use crate::Target;
 
-/// A file that includes itself and an empty one.
+/// The input is one file. Each include resolves to the including file's own name and to an empty file.
 pub const TARGET: Target = Target { name: "drbd-conf", about: "drbd.conf", input_bytes_max: 8192, run };
 
 const NODE: Node<'_> = Node { name: "alice", has_address: &|address| address == "10.1.1.31" };
@@ -46,13 +47,13 @@ fn parse(text: &str) -> Result<(Configuration, Vec<Problem>), Vec<Problem>> {
     read(source("/drbd.conf", text), &mut include).map(|reading| (reading.configuration, reading.warnings))
 }
 
-/// What says in which line a resource begins.
+/// Removes the annotations that give the line on which a resource begins.
 fn without_places(text: &str) -> String {
     let lines = text.lines().filter(|line| !line.starts_with("# defined at"));
     lines.map(|line| line.split(" conf-file-line=").next().unwrap_or(line)).collect::<Vec<_>>().join("\n")
 }
 
-/// What counts for each volume can be told.
+/// Checks that the effective options of every volume can be computed.
 fn every_option(conf: &Configuration) {
     let me = |resource: &replicator_conf::Resource| NODE.host(resource).cloned();
     for resource in &conf.resources {

@@ -1,5 +1,5 @@
-//! A DRBD peer after the handshake: whatever it says in whatever order, the machine of a device goes on, and asks its disk for nothing
-//! outside of the device.
+//! Fuzzes a DRBD peer after the handshake. For any packets in any order, the device's state machine must keep running and must
+//! not issue I/O outside the device.
 
 use base::Mono;
 use base::random::SeededRandom;
@@ -14,10 +14,11 @@ use crate::Target;
 
 const DISK_BYTES: u64 = 16 << 20;
 const DIALECT: Dialect = Dialect::new(Version::MAX, Features::ALL);
-/// What a disk does for one step of the peer.
+/// The maximum number of outputs that one step may cause.
 const OUTPUTS_MAX: usize = 100_000;
 
-/// Steps: a byte that says what, and for a packet its command, its length in units of 4 bytes, and its fields.
+/// The input is a sequence of steps. Each starts with a byte that selects the action. A packet adds its command, its length in
+/// units of 4 bytes, and its fields.
 pub const TARGET: Target =
     Target { name: "drbd-peer", about: "what a connected DRBD peer says", input_bytes_max: 2048, run };
 
@@ -97,7 +98,7 @@ impl Node {
         }
     }
 
-    /// A packet comes, if there is one.
+    /// Delivers the next packet of the input, if there is one.
     fn hear(&mut self, socket: Socket, rest: &mut &[u8]) {
         let Some((&[code, words], after)) = rest.split_first_chunk() else { return };
         *rest = after;
@@ -122,7 +123,7 @@ impl Node {
         self.call(|r, cx| r.received(cx, 0, &packet, payload));
     }
 
-    /// The disk does everything at once.
+    /// Processes all outputs, completing disk I/O immediately.
     fn work(&mut self) {
         for _ in 0..OUTPUTS_MAX {
             match self.resource.poll_output() {

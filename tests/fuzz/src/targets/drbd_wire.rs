@@ -1,5 +1,5 @@
-//! What a DRBD peer says: headers and packets of every version, on both sockets, and bitmaps. Whatever comes, it is refused or read
-//! within its limits, and what was read is written as something that reads the same.
+//! Fuzzes the DRBD wire format: headers and packets of every version on both sockets, and bitmaps. Any input must be rejected or
+//! decoded within its limits, and decoded data must round-trip.
 
 use std::ops::Range;
 
@@ -11,7 +11,7 @@ use replicator_wire::{
 
 use crate::Target;
 
-/// A byte with version (4 bits), socket and digests, a byte of features, and a stream.
+/// The input is one byte for the version (4 bits), socket and digests, one byte of features, and then a stream of packets.
 pub const PACKETS: Target = Target {
     name: "drbd-packets",
     about: "packets of DRBD's data and meta socket",
@@ -19,7 +19,8 @@ pub const PACKETS: Target = Target {
     run: packets,
 };
 
-/// Four bytes with the number of bits, then packets: a byte (odd: run lengths), two bytes of length, the payload.
+/// The input is the number of bits (four bytes), followed by packets. Each has a type byte (odd for run-length encoding), a
+/// two-byte length and the payload.
 pub const BITMAPS: Target =
     Target { name: "drbd-bitmaps", about: "DRBD's bitmaps in packets", input_bytes_max: 8192, run: bitmaps };
 
@@ -51,7 +52,7 @@ fn packets(input: &[u8]) {
     }
 }
 
-/// Bytes that were written, as a frame and what follows the header.
+/// Splits encoded bytes into the decoded frame and the bytes after the header.
 fn frame<'a>(dialect: &Dialect, socket: Socket, bytes: &'a [u8]) -> Result<(Frame, &'a [u8]), WireError> {
     let (header, head) = bytes.split_at(dialect.header_len());
     Ok((Frame::decode(dialect, socket, header)?, head))
@@ -64,7 +65,7 @@ fn data(dialect: &Dialect, first: &Frame, head: &[u8]) {
     let (mut room, mut second_room) = (Head::default(), Head::default());
     let written = packet.encode(dialect, first.volume, digest, &mut room);
     let written = written.unwrap_or_else(|e| panic!("{packet:?} was read and cannot be written: {e}"));
-    // Flags that the version does not know are gone now: from here on it stays the same.
+    // The first round trip drops flags that the version does not know. After that, the encoding must be stable.
     let (second, head) = frame(dialect, Socket::Data, written).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
     let again = DataPacket::decode(dialect, &second, head).unwrap_or_else(|e| panic!("{packet:?}: {e}"));
     assert_eq!(
@@ -113,7 +114,7 @@ fn bitmaps(input: &[u8]) {
     }
 }
 
-/// Sends the whole bitmap, and receives the same.
+/// Sends the whole bitmap and checks that the receiver gets at least as many set bits.
 fn resend(bits: u64, set: &[Range<u64>]) {
     let dialect = Dialect::new(Version::MAX, Features::ALL);
     let (Some(mut sender), Some(mut receiver)) = (Sender::new(&dialect, bits, true), Receiver::new(bits))

@@ -1,18 +1,17 @@
-//! Changes of cluster.conf, one after the other, as ccs_tool makes them: a file stays one that can be read, and its version grows
-//! with each change that is made.
+//! Fuzzes sequences of ccs_tool edits to cluster.conf. Each edit that leaves a valid file must increment its version.
 
 use ha_conf::agent::{Action, input, read_input};
 use ha_conf::{NewNode, Parameters};
 
 use crate::Target;
 
-/// The file up to a line with a dot, then a change a line.
+/// The input is the file, a line with a single dot, and then one edit per line.
 pub const TARGET: Target =
     Target { name: "edits", about: "changes of cluster.conf by ccs_tool", input_bytes_max: 4096, run };
 
 fn parameters(words: &[&str]) -> Option<Parameters> {
     let given = ha_conf::options(words.iter().copied()).ok()?;
-    // What a device gets from a change is what an agent reads.
+    // An agent must read the same parameters that the edit gave to the device.
     if let Ok(text) = input(&given, Action::Off, "web1") {
         let read = read_input(&text).unwrap_or_else(|e| panic!("an agent cannot read this: {e}\n{text}"));
         let kept =
@@ -22,7 +21,7 @@ fn parameters(words: &[&str]) -> Option<Parameters> {
     Some(given)
 }
 
-/// What a line asks for: the new text where it is done.
+/// Applies the edit in `line`. Returns the new text if the edit succeeds.
 fn change(text: &str, line: &str) -> Option<String> {
     let words: Vec<&str> = line.split(' ').collect();
     match words.as_slice() {
@@ -56,7 +55,8 @@ fn run(bytes: &[u8]) {
         let Some(changed) = change(&text, line) else { continue };
         if let Ok(before) = ha_conf::parse(&text) {
             let after = ha_conf::parse(&changed);
-            // A change may leave something that is wrong (a fence device that is still used), and says where.
+            // An edit may leave an invalid file, such as one that still uses a deleted fence device. The parser then reports the
+            // position.
             if let Ok(after) = after {
                 assert_eq!(after.version, before.version + 1, "{line}\n{changed}");
                 let update = ha_conf::update(&before, &changed);

@@ -1,4 +1,4 @@
-//! What GFS2 has on disks, and what its nodes say.
+//! Fuzzes GFS2's on-disk structures and the messages between its nodes.
 
 use crate::Target;
 
@@ -20,6 +20,6 @@ pub const RANGES: Target = Target {
     name: "gfs2-ranges",
     about: "what another node tells of its locks of fcntl and flock",
     input_bytes_max: 256,
-    // Digits stand for small numbers, so that seeds are text.
+    // Digits represent small numbers, so that seeds can be text.
     run: |input| gfs2_node::fuzz(&input.iter().map(|byte| byte.wrapping_sub(b'0')).collect::<Vec<u8>>()),
 };

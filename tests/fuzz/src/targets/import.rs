@@ -1,8 +1,8 @@
-//! What `plinth import` reads: whatever it would write, the daemon reads.
+//! Fuzzes the input of `plinth import`. The daemon must be able to parse whatever the import would write.
 
 use crate::Target;
 
-/// Files with a line of one dot between them.
+/// The input is files separated by lines with a single dot.
 pub const TARGET: Target = Target {
     name: "import",
     about: "files of LIO, tgt, heartbeat, corosync and pacemaker",

@@ -1,4 +1,4 @@
-//! Lines of `ipvsadm`: a service or a server that a line makes is saved as a line that makes it again.
+//! Fuzzes `ipvsadm` command lines. A service or server that a line creates must be saved as a line that recreates it.
 
 use lvs_ctl::ipvsadm::{Names, Order, read, rules};
 use lvs_model::api::Change;
@@ -6,7 +6,7 @@ use lvs_model::{Scheduler, Service};
 
 use crate::Target;
 
-/// A command a line.
+/// The input is one command per line.
 pub const TARGET: Target =
     Target { name: "ipvsadm", about: "command lines of ipvsadm", input_bytes_max: 512, run };
 

@@ -1,5 +1,5 @@
-//! Files that a daemon of the target left, maybe one of another release, or that somebody changed: each is refused, or what it says
-//! is written and read as the same.
+//! Fuzzes the target's state files, which may come from another release or have been edited. Each must be rejected or must
+//! round-trip.
 
 use base::stored;
 use block::{BlockDevice, MemoryDevice};
@@ -10,7 +10,7 @@ use target_control::{Control, Delta, SavedState};
 
 use crate::Target;
 
-/// The text of a file; after a zero byte, that of a change that follows it.
+/// The input is the text of a file, optionally followed by a zero byte and the text of a delta to apply.
 pub const TARGET: Target = Target {
     name: "kept",
     about: "the target's saved state, fenced nodes and reservations",

@@ -1,36 +1,36 @@
-//! What the kernel sends: requests of FUSE and NBD, messages of netlink. It is trusted, but its versions differ, and a parser that
-//! panics would take the devices of the machine with it.
+//! Fuzzes data from the kernel: FUSE and NBD requests, and netlink messages. The kernel is trusted, but its versions differ, and
+//! a panic in a parser would take down the host's devices.
 
 use fuse::wire::{HEAD_BYTES, Operation, Request, TRANSFER_BYTES_MAX, is_write, parse};
 use netlink::{Attributes, Fields, Message};
 
 use crate::Target;
 
-/// One request.
+/// The input is one request.
 pub const FUSE: Target =
     Target { name: "fuse", about: "requests of the kernel's FUSE client", input_bytes_max: 4096, run: fuse };
-/// What one receive gives.
+/// The input is the result of one receive.
 pub const NETLINK: Target = Target {
     name: "netlink",
     about: "messages and attributes of netlink",
     input_bytes_max: 4096,
     run: netlink,
 };
-/// What comes over the socket, without data of writes.
+/// The input is the socket's byte stream, without the data of writes.
 pub const NBD: Target = Target {
     name: "nbd",
     about: "requests of the kernel's NBD client",
     input_bytes_max: 4096,
     run: attach::fuzz_nbd,
 };
-/// All that a server says.
+/// The input is everything that a server sends.
 pub const NBD_SERVER: Target = Target {
     name: "nbd-server",
     about: "the handshake and the replies of an NBD server",
     input_bytes_max: 16384,
     run: nbd::fuzz_server,
 };
-/// A URI, or an image with its options.
+/// The input is a URI, or an image name with its options.
 pub const REMOTE_NAME: Target = Target {
     name: "remote-name",
     about: "names of NBD exports and of Ceph's images",
@@ -40,7 +40,7 @@ pub const REMOTE_NAME: Target = Target {
 
 fn fuse(input: &[u8]) {
     judge(parse(input, input.len()).ok());
-    // Most inputs fail at their length.
+    // Most inputs fail the length check, so also try with a corrected length.
     let mut whole = input.to_vec();
     let Some(len) = whole.first_chunk_mut() else { return };
     *len = (input.len() as u32).to_ne_bytes();
@@ -49,7 +49,7 @@ fn fuse(input: &[u8]) {
     if let Some(Request { operation: Operation::Write(range), .. }) = request {
         assert!(is_write(&whole) && range.len as usize + HEAD_BYTES == whole.len());
     }
-    // Of a write the server has only the head in one piece.
+    // For a write, the server has only the head in a contiguous buffer.
     if is_write(&whole) {
         judge(parse(&whole[..whole.len().min(HEAD_BYTES)], whole.len()).ok());
     }
@@ -76,7 +76,7 @@ fn netlink(input: &[u8]) {
         let written = message.to_bytes();
         bytes += written.len();
         assert_eq!(Message::take(&mut &written[..]).as_ref(), Some(&message));
-        // Of a generic family, of an address, of a link.
+        // The header sizes of generic netlink, address and link messages.
         [4, 8, 16].iter().for_each(|&header| attributes(message.attributes(header), 0));
     }
     assert!(bytes <= input.len(), "{bytes} bytes of messages in {}", input.len());

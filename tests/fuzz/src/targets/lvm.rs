@@ -1,4 +1,4 @@
-//! What LVM2 and device-mapper have on disks.
+//! Fuzzes the on-disk formats of LVM2 and device-mapper.
 
 use crate::Target;
 

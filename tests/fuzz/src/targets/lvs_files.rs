@@ -1,4 +1,4 @@
-//! The load balancer's files, and what servers answer its checks.
+//! Fuzzes the load balancer's configuration files, and servers' replies to its health checks.
 #![allow(clippy::disallowed_types, reason = "the checks speak to sockets")]
 
 use std::io::{Read, Write};
@@ -12,21 +12,21 @@ use lvs_model::{SERVERS_MAX, SERVICES_MAX};
 
 use crate::Target;
 
-/// Any text is refused in one harmless line, or gives services within the limits.
+/// Any text must either be rejected with one printable line, or yield services within the limits.
 pub const KEEPALIVED: Target = Target {
     name: "keepalived-conf",
     about: "keepalived.conf",
     input_bytes_max: 4096,
     run: |input| file("/a.conf", input),
 };
-/// The same.
+/// Applies the keepalived.conf target's checks to ldirectord.cf.
 pub const LDIRECTORD: Target = Target {
     name: "ldirectord-cf",
     about: "ldirectord.cf",
     input_bytes_max: 4096,
     run: |input| file("/a.cf", input),
 };
-/// The first byte chooses the probe, and a server on the loopback interface says the rest.
+/// The first input byte selects the probe. A server on the loopback interface sends the rest.
 pub const ANSWERS: Target =
     Target { name: "lvs-answers", about: "answers to health checks", input_bytes_max: 4096, run: answer };
 
@@ -57,7 +57,7 @@ fn probe(choice: u8) -> Probe {
     let (expect, text) =
         (String::from("ok"), Some(Text { pattern: "ok".into(), from: 1, ..Text::default() }));
     let dialogue = match choice % 10 {
-        // No redirections, and no file of FTP: the answer would choose a port of this machine.
+        // Do not follow redirects or fetch FTP files, because the fuzzed reply would then choose a port on this host.
         0 => return Probe::Http(Box::new(Http { path: "/".into(), text, ..Http::default() })),
         1 => return Probe::Dns(Dns { name: "a".into(), kind: 1, expect: Some(expect), over_tcp: true }),
         2 => Dialogue::Ftp { login, path: None, expect },

@@ -1,8 +1,8 @@
-//! Packets that a director forwards.
+//! Fuzzes the packets that a director forwards.
 
 use crate::Target;
 
-/// Any bytes as packets, in connections of every kind.
+/// Treats arbitrary bytes as packets of every kind of connection.
 pub const TARGET: Target = Target {
     name: "lvs-packet",
     about: "packets, fragments and ICMP errors that come to a director",

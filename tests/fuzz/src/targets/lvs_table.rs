@@ -1,4 +1,4 @@
-//! A director's table under any changes, packets and adopted entries; and what comes to its sync port.
+//! Fuzzes a director's connection table with arbitrary changes, packets and adopted entries, and fuzzes its sync port.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -64,7 +64,7 @@ fn seen(a: u8, b: u8) -> Seen {
     Seen { tuple: Tuple { protocol, source, destination }, flags, mark: (a >> 7).into(), bytes: u32::MAX }
 }
 
-/// All entries, of which the counts must tell.
+/// Returns all entries, after checking that the counters agree with them.
 fn checked(table: &mut Table, now: Mono) -> Vec<Connection> {
     let mut all = Vec::new();
     assert_eq!(table.walk(0, now, &mut all), Ok(None));
@@ -82,12 +82,12 @@ fn checked(table: &mut Table, now: Mono) -> Vec<Connection> {
     all
 }
 
-/// Three bytes a step.
+/// Each step uses three input bytes.
 fn table(input: &[u8]) {
     let (mut table, mut now, mut all) = (Table::new(ROOM, 1), Mono::ZERO, Vec::<Connection>::new());
     for &[step, a, b] in input.as_chunks().0 {
         let some = all.get(usize::from(a) % all.len().max(1)).copied();
-        // Changes of a service that is not there are refused.
+        // Changes to a service that does not exist are rejected.
         match (step % 16, some) {
             (0, _) => drop(table.set_service(&service(a, b))),
             (1 | 2, _) => drop(table.set_server(&key(a), &server(a, b))),
@@ -118,7 +118,7 @@ fn table(input: &[u8]) {
         }
         all = checked(&mut table, now);
     }
-    // Templates outlast their connections by a minute.
+    // Templates outlive their connections by a minute.
     for _ in 0..2 {
         now = now + Duration::from_secs(3600);
         assert!(table.tend(now).is_ok());
@@ -126,8 +126,8 @@ fn table(input: &[u8]) {
     assert_eq!(checked(&mut table, now), []);
 }
 
-/// Pieces of a byte that says how, a length, and so many bytes. They come as they are, or as the body of a sealed status or data
-/// from a director that the receiver knows.
+/// The input is a sequence of records: a mode byte, a length, and that many bytes. Each is delivered raw, or as the body of a
+/// sealed status or data message from a director that the receiver knows.
 fn sync(mut input: &[u8]) {
     let reach = Reach::Group { interface: "eth0".into(), address: GROUP, ttl: 1 };
     let (settings, from, mut now) =

@@ -1,5 +1,5 @@
-//! Two managers of services whose messages, and the state that one gives the other, are changed on their way: neither panics, and each
-//! still answers questions.
+//! Fuzzes two service managers by corrupting their messages and state transfers in transit. Neither may panic, and both must
+//! still answer queries.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use ha_node::group::{Members, News};
 
 use crate::Target;
 
-/// Four bytes for each change: which message, where in it, how, and with what. The same bytes are tried as the node's files.
+/// Each corruption uses four input bytes: the message, the offset, the method and the value. The input is also tried as the
+/// node's state files.
 pub const TARGET: Target = Target {
     name: "managers",
     about: "what the managers of services say to each other, and their files",
@@ -21,7 +22,7 @@ pub const TARGET: Target = Target {
     run,
 };
 
-/// A lie may keep them talking for ever.
+/// Limits the exchange, because a corrupt message may keep the managers talking forever.
 const MESSAGES_MAX: u8 = 200;
 const CONF: &str = r#"<cluster name="c" config_version="1"><clusternodes>
 <clusternode name="n1" nodeid="1"/><clusternode name="n2" nodeid="2"/></clusternodes><rm>

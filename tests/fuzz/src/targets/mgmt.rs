@@ -1,4 +1,4 @@
-//! Management requests: bytes to requests, requests on the control state, and the state to its file and back.
+//! Fuzzes management requests: decoding them, applying them to the control state, and saving and restoring that state.
 
 use target_control::mgmt::{HEADER_BYTES, Mode, Op, Request, RequestHeader};
 use target_control::testing::FakeBackend;
@@ -6,8 +6,8 @@ use target_control::{Control, SavedState};
 
 use crate::Target;
 
-/// Requests, each: mode, operation, tid, LUN, flags (1 outgoing, 2 force, 4 names the driver, 8 is a controller), length of
-/// the payload, payload. A mode of 255 is followed by a whole raw header.
+/// The input is a sequence of requests. Each has a mode, operation, tid, LUN, flags (1 outgoing, 2 force, 4 names the driver, 8
+/// controller device), payload length and payload. Mode 255 is followed by a complete raw header.
 pub const TARGET: Target = Target {
     name: "mgmt",
     about: "requests of tgtadm, and what the daemon saves",
@@ -81,7 +81,7 @@ fn apply(control: &mut Control, backend: &mut FakeBackend, request: &Request) {
     assert!(outcome.response.is_ok() || !outcome.changed, "a request that failed changed something");
 }
 
-/// What was accepted can be restored, and is the same then.
+/// Checks that the accepted state can be saved and restored unchanged.
 fn saved(control: &Control) {
     let state = control.saved();
     let json = state.to_json();

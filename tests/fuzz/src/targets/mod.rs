@@ -1,4 +1,4 @@
-//! The targets.
+//! The fuzz targets.
 
 mod agents;
 mod cdb;
@@ -103,7 +103,8 @@ pub const TARGETS: &[Target] = &[
     gfs2::RANGES,
 ];
 
-/// Has a bug that only a fuzzer which sees comparisons and coverage finds soon: shows that the runner does.
+/// A target with a planted bug that a fuzzer finds quickly only with comparison and coverage data. It verifies that the runner
+/// provides both.
 pub const SELF_CHECK: Target = Target {
     name: "self-check",
     about: "a planted bug, which the runner must find",

@@ -1,12 +1,13 @@
-//! Command lines of `pcs` and `crm`, one after the other: what is accepted can be read, and is the next version; what nobody changes
-//! keeps each byte.
+//! Fuzzes sequences of `pcs` and `crm` command lines. Each accepted change must yield a valid file with the next version, and
+//! unchanged text must be preserved byte for byte.
 
 use ha_conf::draft::Draft;
 use ha_pcs::rehearse;
 
 use crate::Target;
 
-/// The file up to a line with a dot, or the usual one where there is none; then a command a line.
+/// The input is an optional file terminated by a line with a single dot, and then one command per line. Without a file, a default
+/// one is used.
 pub const TARGET: Target = Target {
     name: "pcs",
     about: "command lines of pcs and crm, on a cluster.conf",
@@ -24,7 +25,7 @@ fn run(bytes: &[u8]) {
     assert_eq!(draft.text().as_deref(), Ok(first));
     let (mut text, mut copy) = (first.to_owned(), first.to_owned());
     for line in lines.split('\n').take(12) {
-        // A file that a line names is what was last shown, or the configuration before the last change.
+        // Any file that a command names contains the last output, or the configuration before the last change.
         let Some((next, shown)) = rehearse(line, &text, &copy) else { continue };
         if next != text {
             let read = ha_conf::rm::read(&next);

@@ -1,12 +1,12 @@
-//! Headers and additional header segments: what parses is the same after encoding and parsing again, and the lengths that
-//! keep a stream in step do not depend on whether it parses.
+//! Fuzzes iSCSI headers and additional header segments. Parsed headers must round-trip, and the lengths that frame the stream
+//! must not depend on whether a header parses.
 
 use iscsi::digest;
 use iscsi::pdu::{Ahs, BHS_LEN, Bhs, Frame, Pdu, Request, Response};
 
 use crate::Target;
 
-/// One or several PDUs, as a connection without digests would bring them.
+/// The input is one or more PDUs, as received on a connection without digests.
 pub const TARGET: Target = Target {
     name: "pdu",
     about: "iSCSI headers, both directions, with additional header segments",

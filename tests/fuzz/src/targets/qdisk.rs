@@ -1,5 +1,5 @@
-//! Blocks of a quorum disk, which every node of a cluster writes: whatever is there, a block is read or refused, and what was read
-//! comes back from what is written. One that is not whole never says that a node lives.
+//! Fuzzes the blocks of a quorum disk, which every node of a cluster writes. Any block must be decoded or rejected, and decoded
+//! blocks must round-trip. A corrupt block must never count as a heartbeat.
 
 use base::NodeId;
 use ha_conf::qdisk::{Beat, Header, Layout, SLOTS, Status, beat};
@@ -8,7 +8,7 @@ use crate::Target;
 
 const SHARED: usize = 32;
 
-/// A byte that says how, and a block. Odd: its checksums are made right first.
+/// The input is a mode byte and a block. If the mode is odd, the block's checksums are corrected first.
 pub const TARGET: Target =
     Target { name: "qdisk", about: "blocks of a quorum disk", input_bytes_max: 1024, run };
 
@@ -18,7 +18,7 @@ fn crc32(bytes: &[u8]) -> u32 {
     })
 }
 
-/// Makes the checksums right, and the length one that fits.
+/// Corrects the checksums and reduces the length field to fit the block.
 fn seal(block: &mut [u8]) {
     let Some((shared, data)) = block.split_at_mut_checked(SHARED) else { return };
     let length = u32::from_le_bytes([shared[12], shared[13], 0, 0]) as usize % (data.len() + 1);

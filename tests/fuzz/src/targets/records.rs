@@ -1,11 +1,11 @@
-//! open-iscsi's records and configuration: whatever a file holds, it is read or refused at a line, and what is written is
-//! read again as the same.
+//! Fuzzes open-iscsi's records and configuration. Any file must be parsed or rejected at a line, and written records must
+//! round-trip.
 
 use initiator_records::{Config, Discovery, Iface, InitiatorName, Node, Record, Show};
 
 use crate::Target;
 
-/// The text of a file.
+/// The input is the text of a file.
 pub const TARGET: Target =
     Target { name: "records", about: "open-iscsi's records and iscsid.conf", input_bytes_max: 4096, run };
 
@@ -22,8 +22,8 @@ fn run(input: &[u8]) {
     }
 }
 
-/// What was written is read and written as the same. Fields of an interface's other address family are left out when it is
-/// written, as open-iscsi does: only the text can be compared.
+/// Checks that a written record parses and is written again identically. Only the text can be compared, because writing omits the
+/// fields of an interface's other address family, as open-iscsi does.
 fn round<R: Record>(text: &str) {
     let Ok(record) = R::parse(text) else { return };
     let written = record.write();

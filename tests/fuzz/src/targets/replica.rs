@@ -1,5 +1,5 @@
-//! What a replicator finds on a disk, and dumps of it: whatever is there is read or refused, and what was read comes back from what
-//! is written. Steps that follow from it stay within the metadata.
+//! Fuzzes the replicator's on-disk metadata and its dumps. Any input must be decoded or rejected, and decoded data must
+//! round-trip. The resulting I/O must stay within the metadata area.
 
 use replicator_ondisk::change::{Step, recover, relocate};
 use replicator_ondisk::dump::{Dump, Words, head};
@@ -8,10 +8,10 @@ use replicator_ondisk::{Layout, Place, Superblock};
 
 use crate::Target;
 
-/// Words of a dump's bitmap that are written again.
+/// The maximum number of bitmap words of a dump that are written back.
 const WORDS_MAX: usize = 4096;
 
-/// A byte that says what follows: a superblock, blocks of an activity log, or a dump.
+/// The first input byte selects what follows: a superblock, activity log blocks, or a dump.
 pub const TARGET: Target = Target {
     name: "replica",
     about: "metadata of a replicated device, and dumps of them",
@@ -28,7 +28,7 @@ fn run(input: &[u8]) {
     }
 }
 
-/// Eight bytes that are the device's size, then the superblock, then blocks of the log that are all that is known of it.
+/// The input is the device size (eight bytes), the superblock, and then the only available blocks of the activity log.
 fn superblock(input: &[u8]) {
     let Some((size, block)) = input.split_first_chunk() else { return };
     let device_bytes = u64::from_be_bytes(*size);
@@ -49,7 +49,7 @@ fn superblock(input: &[u8]) {
         if let Ok(recovery) = recover(&found, &layout, &log) {
             within(&recovery.steps, layout.bitmap.min(layout.superblock)..end, &layout);
         }
-        // Of larger bitmaps there are too many steps to look at.
+        // Larger bitmaps produce too many steps to check.
         if place == Place::Internal && layout.bitmap_bytes < 1 << 24 {
             let grown = device_bytes.saturating_add(u64::from(found.log_extents) * 512);
             if let Ok((new, steps)) = relocate(&found, &layout, grown) {
@@ -76,7 +76,7 @@ fn within(steps: &[Step], area: std::ops::Range<u64>, layout: &Layout) {
     }
 }
 
-/// Blocks whose checksums are made right by writing what they would say.
+/// Builds activity log blocks by encoding transactions from the input, so that their checksums are valid.
 fn log(input: &[u8]) {
     let field = |at: usize| input.get(at..).and_then(|rest| rest.first_chunk()).copied().unwrap_or([0; 2]);
     let number = |at| u16::from_be_bytes(field(at));

@@ -1,5 +1,5 @@
-//! The services of a cluster.conf: any text is read or refused at a place in it, and what was read can be planned, explained, and
-//! planned again after a failure and the loss of a node.
+//! Fuzzes the services in cluster.conf. Any text must be parsed, or rejected at a valid position. Parsed services must be
+//! plannable and explainable, and plannable again after a resource failure and a node failure.
 
 use ha_conf::rm::{Operation, Rm};
 use ha_services::{Action, Severity, State, explain, plan};
@@ -7,7 +7,7 @@ use ha_services::{Action, Severity, State, explain, plan};
 use super::cluster::placed;
 use crate::Target;
 
-/// A file.
+/// The input is one file.
 pub const TARGET: Target = Target {
     name: "services",
     about: "the services of cluster.conf, and plans for them",

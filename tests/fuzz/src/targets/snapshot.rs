@@ -1,10 +1,11 @@
-//! The header of a disk's kept version, which lies in a folder for months: it is refused, or all that follows from it fits together.
+//! Fuzzes the header of a divergence snapshot, which may stay on disk for months. It must be rejected or yield a consistent
+//! layout.
 
 use replicator_snapshot::{Header, MAP_PAGE_BYTES};
 
 use crate::Target;
 
-/// The header's text.
+/// The input is the header's text.
 pub const TARGET: Target =
     Target { name: "kept-disk", about: "a disk's kept version, its header", input_bytes_max: 4096, run };
 
@@ -14,7 +15,7 @@ fn run(input: &[u8]) {
     assert!(layout.end_mark < layout.map, "{layout:?}");
     assert!(layout.map + u64::from(layout.map_pages) * MAP_PAGE_BYTES <= layout.data, "{layout:?}");
     assert!(header.size_bytes <= layout.bytes - layout.data, "{header:?}: {layout:?}");
-    // Escaped text may be longer than what it was read from.
+    // Encoding may fail, because escaped text can be longer than the input.
     if let Ok(bytes) = header.encode() {
         assert_eq!(Header::decode(&bytes), Ok(header));
     }

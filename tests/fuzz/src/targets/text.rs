@@ -1,4 +1,4 @@
-//! Text: sequences joined by the C bit, the values' encodings, and the negotiation of both roles.
+//! Fuzzes iSCSI text: sequences joined by the C bit, value encodings, and negotiation in both roles.
 
 use iscsi::address::TargetAddress;
 use iscsi::discovery::parse_records;
@@ -11,8 +11,8 @@ use iscsi::text::{Accumulator, Repeats, Text, TextLimits, TextWriter};
 
 use crate::Target;
 
-/// A byte that chooses the role and the settings; then for each data segment a byte (0x80: C; the low bits: the stage), a
-/// byte of length, and its bytes.
+/// The first input byte selects the role and the settings. Each data segment then has a flags byte (0x80 is C, the low bits are
+/// the stage), a length byte and its data.
 pub const TARGET: Target = Target {
     name: "text",
     about: "key=value text, login and text negotiation of target and initiator",
@@ -79,7 +79,7 @@ fn machine(choice: u8) -> Negotiator {
     }
 }
 
-/// What this side writes is text that the other side can read.
+/// Checks that the other side can parse this side's output.
 fn answers(out: &TextWriter) {
     let text = Text::parse(out.as_bytes().to_vec(), TextLimits::NEGOTIATION, Repeats::Refused);
     assert!(text.is_ok(), "{text:?}");
@@ -91,7 +91,7 @@ fn answers(out: &TextWriter) {
     }
 }
 
-/// What was agreed is within the ranges of RFC 7143 13.
+/// Checks that the negotiated values are within the ranges of RFC 7143 13.
 fn agreed(machine: &Negotiator, over: bool) {
     let (session, connection) = (machine.session(), machine.connection());
     if !over && machine.is_settled() {

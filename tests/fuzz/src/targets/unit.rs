@@ -1,5 +1,5 @@
-//! What a hostile target answers to the initiator: no answer panics, none keeps a scan or a disk busy for ever, and every
-//! request ends once, with the buffers that it came with.
+//! Fuzzes a hostile target's SCSI replies to the initiator. No reply may cause a panic or keep a scan or a disk busy forever.
+//! Every request must complete exactly once, with its original buffers.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -12,8 +12,8 @@ use initiator_scsi::{Command, Completed, Outcome, Status};
 
 use crate::Target;
 
-/// A byte of choices; then for each command a byte: below 128 the answer is that of a good unit; above, SCSI status, length of
-/// the sense data and of the data follow, and both.
+/// The first input byte selects options. Each command then has one byte. Below 128, the reply is that of a healthy LUN. Otherwise
+/// the SCSI status, the sense length and the data length follow, and then the sense data and the data.
 pub const TARGET: Target = Target {
     name: "unit",
     about: "answers of a target to the initiator's scan and disk",
@@ -24,7 +24,7 @@ pub const TARGET: Target = Target {
 const STEPS_MAX: u32 = 200_000;
 const REQUESTS: u64 = 12;
 
-/// A disk of 16 MiB that can do everything, in the words of the standards.
+/// Returns the standard reply of a 16 MiB disk that supports every feature.
 fn good(cdb: &[u8; 16]) -> Vec<u8> {
     match (cdb[0], cdb[1] & 0x1f, cdb[2]) {
         (0xa0, ..) => [&[0, 0, 0, 8, 0, 0, 0, 0][..], &[0; 8]].concat(),

@@ -1,5 +1,5 @@
-//! Adverts, ARP and neighbour advertisements for a machine of virtual routers: whatever arrives, it goes on, what it sends can be read,
-//! and alone it is master in the end.
+//! Fuzzes the VRRP state machine with adverts, ARP and neighbour advertisements. For any input it must keep running, send only
+//! valid packets, and become master once it is alone.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use lvs_vrrp::{Action, Claim, Link, Machine, Packet, advert};
 
 use crate::Target;
 
-/// Records: a byte that says how, one of time, one of length, and so many more.
+/// The input is a sequence of records: a mode byte, a time byte, a length byte, and that many bytes.
 pub const TARGET: Target =
     Target { name: "vrrp", about: "adverts and claims for virtual routers", input_bytes_max: 1024, run };
 

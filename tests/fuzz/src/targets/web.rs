@@ -1,8 +1,8 @@
-//! What the page's server is sent: by a browser, and by another machine.
+//! Fuzzes the web server's input from browsers and from other hosts.
 
 use crate::Target;
 
-/// Headers, a line each, and a body.
+/// The input is one header per line, and a body.
 pub const REQUEST: Target = Target {
     name: "web-request",
     about: "a browser's request to the page",
@@ -10,7 +10,7 @@ pub const REQUEST: Target = Target {
     run: web::fuzz_request,
 };
 
-/// JSON.
+/// The input is JSON.
 pub const REPORT: Target = Target {
     name: "web-report",
     about: "what a machine tells the page of another one",

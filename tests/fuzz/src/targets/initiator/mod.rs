@@ -1,15 +1,15 @@
-//! The initiator's session machine under a target that says whatever it likes: it must not panic, must end every command and
-//! every connection once, must give every buffer back as it was, and must come to an end when it is asked to.
+//! Fuzzes the initiator's session state machine with a hostile target. It must not panic, must complete every command and close
+//! every connection exactly once, must return every buffer unchanged, and must shut down on request.
 //!
-//! The input is a program of small operations (see [`operate`]). Random bytes would hardly ever pass a login, so that the
-//! target may answer logins as a proper one would, and what it says has numbers and tags that nearly fit.
+//! The input is a program of small operations (see [`operate`]). Random bytes would rarely pass a login, so the target can answer
+//! logins correctly, and its PDUs have nearly valid sequence numbers and tags.
 
 mod world;
 
 use crate::Target;
 use world::{Shape, World};
 
-/// A byte that chooses the session's configuration; then operations.
+/// The first input byte selects the session's configuration. Operations follow.
 pub const TARGET: Target = Target {
     name: "initiator",
     about: "the initiator's session machine: what a hostile target may send",
@@ -28,7 +28,7 @@ fn run(input: &[u8]) {
     world.finish();
 }
 
-/// The next `N` bytes, zeroes where the input ends.
+/// Takes the next `N` bytes, padded with zeroes at the end of the input.
 fn fixed<const N: usize>(rest: &[u8]) -> ([u8; N], &[u8]) {
     let (head, tail) = rest.split_at(rest.len().min(N));
     let mut out = [0; N];
@@ -36,11 +36,12 @@ fn fixed<const N: usize>(rest: &[u8]) -> ([u8; N], &[u8]) {
     (out, tail)
 }
 
-/// Does one operation, whose kind is the low 4 bits of `op` and whose connection is the high 4 bits; what is left of the input.
+/// Performs one operation and returns the remaining input. The low 4 bits of `op` select the operation, and the high 4 bits the
+/// connection.
 fn operate<'i>(world: &mut World, op: u8, rest: &'i [u8]) -> &'i [u8] {
     let which = usize::from(op >> 4);
     match op & 15 {
-        // Half of all: a PDU.
+        // Half of all operations send a PDU.
         0..=7 => {
             let ([opcode, flags, response, status, tag, number, a, b, c, len], rest) = fixed(rest);
             let (data, rest) = rest.split_at(rest.len().min(len.into()));

@@ -1,4 +1,4 @@
-//! The machine's surroundings: connections that a target writes to, and users that submit commands.
+//! The state machine's environment: connections that a target writes to, and users that submit commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,14 +16,14 @@ use iscsi::params::Settings;
 use iscsi::pdu::{BHS_LEN, Bhs, Frame, LoginStage, Request, TmfFunction, padding, set_data_len};
 use iscsi::text::{Repeats, Text, TextLimits, TextWriter};
 
-/// Opcodes of a target (RFC 7143 11.2.1.2), one of an initiator, and one of nobody.
+/// Target opcodes (RFC 7143 11.2.1.2), one initiator opcode and one undefined opcode.
 const OPCODES: [u8; 16] =
     [0x20, 0x21, 0x21, 0x22, 0x23, 0x24, 0x25, 0x25, 0x25, 0x26, 0x31, 0x31, 0x32, 0x3f, 0x01, 0x3e];
 const COMMANDS_MAX: usize = 64;
-/// Beyond every timeout of the configuration.
+/// Longer than every configured timeout.
 const END_MAX: Duration = Duration::from_secs(3600);
 
-/// What a PDU of the target is made of; each byte is a choice.
+/// The input bytes that select the fields of a target PDU.
 pub(super) struct Shape {
     pub opcode: u8,
     pub flags: u8,
@@ -37,9 +37,9 @@ pub(super) struct Shape {
 struct Wire {
     id: ConnId,
     stat_sn: u32,
-    /// Tags that the initiator has used here.
+    /// The tags that the initiator has used on this connection.
     tags: Vec<u32>,
-    /// Answers logins, until one is over.
+    /// Answers login requests until a login has completed.
     negotiator: Option<Negotiator>,
 }
 
@@ -51,16 +51,16 @@ pub(super) struct World {
     wires: Vec<Wire>,
     opened: BTreeSet<ConnId>,
     cmd_sn: u32,
-    /// Commands that are not over, with the bytes of their buffers.
+    /// Commands in flight, with the sizes of their buffers in bytes.
     running: BTreeMap<u64, usize>,
     managing: BTreeSet<u64>,
     next: u64,
     ended: bool,
-    /// Connections are refused.
+    /// Whether new connections are refused.
     pub refuse: bool,
-    /// Logins are answered as a proper target would.
+    /// Whether logins are answered correctly.
     pub honest: bool,
-    /// Bytes that a receive brings at most.
+    /// The maximum number of bytes per receive.
     pub piece: usize,
 }
 
@@ -71,8 +71,8 @@ macro_rules! cx {
 }
 
 impl World {
-    /// By the bits of `choice`: 1 logins are answered properly, 2 a discovery, 4 CHAP, 8 three connections, 16 R2T for
-    /// everything, 32 small lengths.
+    /// Creates a session according to the bits of `choice`: 1 answers logins correctly, 2 discovery session, 4 CHAP, 8 three
+    /// connections, 16 R2T for all data, 32 small burst lengths.
     pub fn new(choice: u8) -> World {
         let account = |user: &str| Account { user: user.into(), secret: "a secret of sixteen".into() };
         let mut settings = Settings::default();
@@ -122,7 +122,7 @@ impl World {
         }
     }
 
-    /// Runs the machine's actions, and takes what it sends, until it rests.
+    /// Runs the state machine's actions and consumes its output until it is idle.
     pub fn turn(&mut self) {
         for _ in 0..10_000 {
             let mut any = false;
@@ -180,7 +180,7 @@ impl World {
         }
     }
 
-    /// Takes what the machine sends on a connection; false where it sends nothing.
+    /// Consumes the state machine's output on a connection. Returns false if there is none.
     fn listen(&mut self, at: usize) -> bool {
         let Some(id) = self.wires.get(at).map(|w| w.id) else { return false };
         let mut bytes = Vec::new();
@@ -215,7 +215,7 @@ impl World {
         }
     }
 
-    /// Agrees to a login, without authentication.
+    /// Accepts a login without authentication.
     fn answer_login(&mut self, at: usize, bhs: &Bhs, data: &[u8]) {
         let Ok(Request::Login(p)) = Request::parse(bhs) else { return };
         let Some(negotiator) = self.wires.get_mut(at).and_then(|w| w.negotiator.as_mut()) else { return };
@@ -240,7 +240,7 @@ impl World {
         self.send(at, head, 0, out.as_bytes());
     }
 
-    /// Sends a header with its numbers: those that are due where `number` is 0.
+    /// Fills in a header's sequence numbers and sends the PDU. The numbers are correct if `number` is 0.
     fn send(&mut self, at: usize, mut head: Bhs, number: u8, data: &[u8]) {
         let Some(wire) = self.wires.get_mut(at) else { return };
         let off = |n: u8| u32::from(n).wrapping_sub(2);
@@ -261,7 +261,7 @@ impl World {
         self.feed(at, &bytes);
     }
 
-    /// The target says something on the connection of that number.
+    /// Sends a target PDU on connection `which`.
     pub fn say(&mut self, which: usize, shape: &Shape, data: &[u8]) {
         let Some(at) = which.checked_rem(self.wires.len()) else { return };
         let tags = &self.wires[at].tags;
@@ -281,19 +281,19 @@ impl World {
         let other = if shape.opcode & 16 != 0 { u32::from(shape.opcode) } else { u32::MAX };
         head[20..24].copy_from_slice(&other.to_be_bytes());
         for (i, word) in shape.words.into_iter().enumerate() {
-            // Small numbers, and lengths.
+            // Generate both small numbers and transfer lengths.
             let value = if word < 128 { word.into() } else { u32::from(word - 128) * 512 };
             head[36 + i * 4..40 + i * 4].copy_from_slice(&value.to_be_bytes());
         }
         self.send(at, head, shape.number, data);
     }
 
-    /// Bytes come on the connection of that number.
+    /// Delivers raw bytes on connection `which`.
     pub fn feed(&mut self, which: usize, mut bytes: &[u8]) {
         let Some(at) = which.checked_rem(self.wires.len()) else { return };
         let id = self.wires[at].id;
         while !bytes.is_empty() {
-            // It does not read for the moment, or the connection is over: what comes is lost with it.
+            // If the state machine is not reading or the connection is closed, drop the remaining bytes.
             let Some(mut batch) = self.session.take_rx(cx!(self), id) else { return };
             let mut n = 0;
             for to in batch.direct.iter_mut().chain([&mut batch.staging]) {
@@ -359,7 +359,7 @@ impl World {
         self.session.manage(cx!(self), self.next, function, 0);
     }
 
-    /// Whatever the target did, a logout ends the session, and everything with it.
+    /// Checks that a logout ends the session and all its commands and connections, whatever the target did.
     pub fn finish(mut self) {
         if !self.ended {
             self.session.logout(cx!(self));

@@ -1,8 +1,8 @@
-//! The target's session machine under an initiator and an engine that do whatever they like: it must not panic, must close
-//! every connection and session once, must give every buffer back, and must only send what parses.
+//! Fuzzes the target's session state machine with an arbitrary initiator and engine. It must not panic, must close every
+//! connection and session exactly once, must return every buffer, and must send only valid PDUs.
 //!
-//! The input is a program of small operations (see [`operate`]); raw bytes are one of them, and PDUs whose numbers nearly fit
-//! another, since random bytes would hardly ever pass the login.
+//! The input is a program of small operations (see [`operate`]). One operation sends raw bytes. Another sends PDUs with nearly
+//! valid sequence numbers, because random bytes would rarely pass the login.
 
 mod world;
 
@@ -12,7 +12,7 @@ use target_session::{AsyncEvent, CloseHow, TmfResponse};
 use crate::Target;
 use world::World;
 
-/// A byte that chooses policy and login; then operations.
+/// The first input byte selects the policy and the login. Operations follow.
 pub const TARGET: Target = Target {
     name: "session",
     about: "the session machine: logins, commands, data, task management, recovery, management",
@@ -46,12 +46,13 @@ fn take(rest: &[u8], n: usize) -> (&[u8], &[u8]) {
     rest.split_at(rest.len().min(n))
 }
 
-/// Does one operation, whose kind is the low 4 bits of `op` and whose connection (or task) is the high 4 bits; what is left of
-/// the input.
+/// Performs one operation and returns the remaining input. The low 4 bits of `op` select the operation, and the high 4 bits the
+/// connection or task.
 fn operate<'i>(world: &mut World, op: u8, rest: &'i [u8]) -> &'i [u8] {
     let which = usize::from(op >> 4);
     match op & 15 {
-        // Half of all: a PDU. What it is, its flags, how its number fits, its tag, its data's length, and one more.
+        // About half of all operations send a PDU. The bytes select its opcode, flags, sequence number offsets, tag, data length
+        // and one extra field.
         0..=6 => {
             let ([kind, flags, number, tag, len, extra], rest) = fixed(rest);
             let (data, rest) = take(rest, usize::from(len));
@@ -124,7 +125,7 @@ fn operate<'i>(world: &mut World, op: u8, rest: &'i [u8]) -> &'i [u8] {
     }
 }
 
-/// The next `N` bytes, zeroes where the input ends.
+/// Takes the next `N` bytes, padded with zeroes at the end of the input.
 fn fixed<const N: usize>(rest: &[u8]) -> ([u8; N], &[u8]) {
     let (head, tail) = take(rest, N);
     let mut out = [0; N];

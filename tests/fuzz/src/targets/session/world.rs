@@ -1,4 +1,4 @@
-//! The machine's surroundings: connections as queues of bytes, a directory with one target, and an engine's tasks.
+//! The state machine's environment: connections as byte queues, a directory with one target, and an engine's tasks.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -106,7 +106,7 @@ struct Wire {
     closed: bool,
 }
 
-/// LUNs 2 and 3 do everything at once.
+/// LUNs 2 and 3 complete all I/O on the fast path.
 struct Quick;
 
 impl Units for Quick {
@@ -157,8 +157,8 @@ macro_rules! cx {
 }
 
 impl World {
-    /// A machine with one connection; by the bits of `choice`: 1 logged in, 2 with digests, 4 with recovery level 2, 8 with
-    /// unsolicited data, 16 with small lengths, 32 with CHAP (and so not logged in), 64 in a discovery session, 128 with NOPs.
+    /// Creates a state machine with one connection, according to the bits of `choice`: 1 logged in, 2 digests, 4 error recovery
+    /// level 2, 8 unsolicited data, 16 small lengths, 32 CHAP (and therefore not logged in), 64 discovery session, 128 NOPs.
     pub(super) fn new(choice: u8) -> World {
         let account = |user: &str, secret: &str| Account { user: user.into(), secret: secret.into() };
         let auth = match choice & 32 != 0 {
@@ -254,7 +254,7 @@ impl World {
         }
     }
 
-    /// A PDU whose numbers and tags nearly fit.
+    /// Sends a PDU with nearly valid sequence numbers and tags.
     pub(super) fn send_pdu(
         &mut self,
         which: usize,
@@ -307,7 +307,7 @@ impl World {
         set_data_len(&mut bhs, data.len() as u32);
         let out = &mut wire.to_target;
         out.extend_from_slice(&bhs);
-        // Two of its values spoil the digests.
+        // Two values of `number` corrupt the digests.
         let digests = opcode != Opcode::LoginRequest;
         if wire.header_digest && digests {
             let spoil = u8::from(number == 0x1e);
@@ -333,7 +333,7 @@ impl World {
         assert!(self.machine.next_deadline() > self.now, "a deadline that is not met");
     }
 
-    /// The connection ends, by its peer or by an error.
+    /// Ends a connection, through a close by the peer or through an error.
     pub(super) fn lose(&mut self, which: usize, by_peer: bool) {
         let Some(i) = self.wire(which) else { return };
         let id = self.wires[i].id;
@@ -414,7 +414,7 @@ impl World {
         }
     }
 
-    /// Moves bytes both ways and takes actions until nothing is left to do.
+    /// Transfers bytes in both directions and runs actions until nothing is left to do.
     pub(super) fn turn(&mut self) {
         for round in 0.. {
             assert!(round < 100_000, "no end of actions");
@@ -456,7 +456,7 @@ impl World {
         moved
     }
 
-    /// Sends what is ready; a socket that takes nothing takes nothing.
+    /// Sends the pending output. A `tx_chunk` of 0 simulates a blocked socket.
     fn drain(&mut self, i: usize) {
         let id = self.wires[i].id;
         while self.tx_chunk > 0 {
@@ -496,7 +496,7 @@ impl World {
             Action::Manage { tmf, .. } => self.tmfs.push(tmf),
             Action::TasksAborted { token } => assert!(token <= self.aborts),
             Action::SessionUp { session } => {
-                // It may be over again by the time that this is read; then its end follows.
+                // The session may already have ended. In that case, `SessionDown` follows.
                 assert!(!self.up.contains(&session), "up twice");
                 self.up.push(session);
             }
@@ -513,7 +513,7 @@ impl World {
         }
     }
 
-    /// Everything ends, and nothing is left.
+    /// Ends all connections and tasks, and checks that nothing is left.
     pub(super) fn finish(mut self) {
         self.chunks(65536, 65536);
         for i in 0..self.wires.len() {
@@ -542,7 +542,7 @@ impl World {
 }
 
 impl Wire {
-    /// Reads the whole PDUs that came.
+    /// Parses the complete PDUs that have arrived.
     fn read(&mut self) {
         while let Some(&bhs) = self.from_target.first_chunk::<BHS_LEN>() {
             let login = bhs[0] & 0x3f == Opcode::LoginResponse as u8;
