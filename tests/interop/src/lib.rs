@@ -1,9 +1,10 @@
-//! Runs against real tools and peers: `iscsi-test-cu`, libiscsi's tools, `qemu-img`, a stock kernel in qemu, and stock tgt.
+//! Tests against real tools and peers: `iscsi-test-cu`, libiscsi's tools, `qemu-img`, a stock kernel in QEMU, and stock tgt.
 //!
-//! Everything here drives processes; what is judged is what they say. [`target::Target`] starts either stock tgtd or ours on
-//! loopback ports and a control socket of its own, so that each round can be shown against both.
+//! All tests run processes and check their output. [`target::Target`] starts either stock tgtd or Plinth's on loopback ports with
+//! its own control socket, so that each group of cases (a round) can run against both.
 //!
-//! Each round has a `register` function, which `tests/interop.rs` calls. The end-to-end suite and the benchmarks use the fixtures.
+//! Each round has a `register` function, which `tests/interop.rs` calls. The end-to-end suite and the benchmarks also use the
+//! fixtures.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod backends;

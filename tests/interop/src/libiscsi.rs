@@ -1,4 +1,4 @@
-//! libiscsi's small tools: discovery, INQUIRY, capacity, and CHAP with the right and the wrong secret.
+//! Tests with libiscsi's command-line tools: discovery, INQUIRY, capacity, and CHAP with correct and wrong secrets.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::target::{Kind, Lun, Options, Programs, Target, sparse_file};
 const OPEN: &str = "iqn.2026-11.org.plinth.tools:open";
 const LOCKED: &str = "iqn.2026-11.org.plinth.tools:locked";
 const SIZE_BYTES: u64 = 64 << 20;
-/// RFC 7143 12.1.3 wants at least 96 bits of secret.
+/// RFC 7143 12.1.3 requires a secret of at least 96 bits.
 const SECRET: &str = "in-the-round-of-tools";
 const OTHER_SECRET: &str = "the-target-says-this";
 const NEEDS: &[Need<'_>] = &[("libiscsi-bin", "iscsi-ls")];
@@ -89,7 +89,7 @@ fn units(target: &Target) -> Result<()> {
     let output =
         tool("iscsi-ls").args(["-s", &format!("iscsi://bob%{SECRET}@{}", target.portals()[0])]).output()?;
     says(&output, "Type:DIRECT_ACCESS")?;
-    // iscsi-ls reckons with the last block's number, not with the count.
+    // iscsi-ls computes the size from the last LBA, not from the block count.
     says(&output, "Size:63M").or_else(|_| says(&output, "Size:64M"))
 }
 
@@ -139,7 +139,7 @@ fn expect(output: &Output, good: bool) -> Result<()> {
 
 fn chap(target: &Target, user: &str, secret: &str, good: bool) -> Result<()> {
     let url = target.url(0, LOCKED, 1).replace("iscsi://", &format!("iscsi://{user}%{secret}@"));
-    // The secret of a mutual login may be asked for only by the initiator: one way works on a target that could do both.
+    // Only the initiator can request mutual authentication, so one-way CHAP works on a target that supports both.
     expect(&tool("iscsi-readcapacity16").arg(url).output()?, good)
 }
 

@@ -1,4 +1,5 @@
-//! A Ceph cluster of one monitor and one OSD (BlueStore in a sparse file), with cephx, from Debian's packages, which are not installed.
+//! A Ceph cluster with one monitor and one OSD (BlueStore in a sparse file), using cephx. It runs from Debian's packages,
+//! unpacked but not installed.
 
 use std::path::{Path, PathBuf};
 
@@ -102,7 +103,7 @@ impl Ceph {
         Ok(ceph)
     }
 
-    /// One of Ceph's programs, as client.admin.
+    /// Builds a command that runs a Ceph program as client.admin.
     pub fn tool(&self, name: &str) -> Result<Run> {
         Ok(unpacked(&self.root, self.network.run(self.root.join("usr/bin").join(name)))?
             .env("CEPH_CONF", &self.conf))
@@ -137,7 +138,7 @@ impl Store for Ceph {
         ["raw".into(), self.name(disk)]
     }
 
-    /// The image's lock goes to qemu, and comes back.
+    /// QEMU takes the image's lock for the change, and Plinth gets it back afterwards.
     fn change(&mut self, disk: &str, command: &str) -> Result<()> {
         self.network.run("qemu-io").args(["-f", "raw", "-c", command, &self.name(disk)]).success().map(drop)
     }

@@ -1,4 +1,4 @@
-//! What only Ceph has, under a plain tgtd: `bstype rbd`, snapshots, another size, the blocklist.
+//! Tests Ceph-specific features under a plain tgtd: `bstype rbd`, snapshots, resizing and the blocklist.
 
 use anyhow::{Context, Result, ensure};
 use testkit::command::{Output, Run};

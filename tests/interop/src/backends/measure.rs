@@ -1,4 +1,4 @@
-//! `qemu-img bench` on a store's disk, directly and through a LUN.
+//! Runs `qemu-img bench` on a store's disk, directly and through a LUN.
 
 use anyhow::{Context, Result};
 
@@ -6,7 +6,7 @@ use super::stack::{IQN, node_with_lun};
 use super::store::Store;
 use crate::target::Programs;
 
-/// What it is called, bytes, requests at a time, and whether they write.
+/// Each load's name, request size in bytes, queue depth, and whether it writes.
 const LOADS: [(&str, u64, u64, bool); 5] = [
     ("1 MiB writes, 4 at a time", 1 << 20, 4, true),
     ("1 MiB reads, 4 at a time", 1 << 20, 4, false),
@@ -14,14 +14,14 @@ const LOADS: [(&str, u64, u64, bool); 5] = [
     ("4 KiB reads, 32 at a time", 4096, 32, false),
     ("4 KiB reads, one at a time", 4096, 1, false),
 ];
-/// About how long each is measured, seconds.
+/// The approximate duration of each measurement, in seconds.
 const SECONDS: f64 = 1.5;
 
-/// Requests a second, for each load.
+/// Returns the requests per second for each load.
 fn rates(store: &dyn Store, place: &str) -> Result<Vec<f64>> {
     let rate = |&(_, bytes, depth, writes): &(&str, u64, u64, bool), count: u64| {
         let numbers = [("-c", count), ("-d", depth), ("-s", bytes)].map(|(option, n)| format!("{option}{n}"));
-        // Without a cache of qemu's own, which librbd would have.
+        // Disable QEMU's cache, which would otherwise enable librbd's cache.
         let run = store.network().run("qemu-img").args(["bench", "-f", "raw", "-t", "none"]).args(numbers);
         let said = run.args(["-w", "--pattern=90"].iter().filter(|_| writes)).arg(place).success()?.stdout;
         let seconds =

@@ -1,5 +1,5 @@
-//! LUNs, replicas and volumes on exports of qemu-nbd and on images of a real Ceph cluster, each in a network namespace of its own.
-//! qemu's drivers are the witness of what the stores have.
+//! Tests LUNs, replicas and volumes on qemu-nbd exports and on images of a real Ceph cluster, each in its own network namespace.
+//! QEMU's drivers independently verify what the stores contain.
 
 mod ceph;
 mod images;

@@ -1,4 +1,5 @@
-//! A qemu-nbd for each disk, which takes one client at a time. The images are qcow2: a server that is killed loses what it has not flushed.
+//! Runs one qemu-nbd per disk, each accepting one client at a time. The images are qcow2, so a killed server loses unflushed
+//! data.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use crate::node::Node;
 use crate::target::Programs;
 
 pub struct QemuNbd {
-    /// With their ports; 0 for a socket in the folder.
+    /// Each disk's TCP port and server. Port 0 means a Unix socket in the test's directory.
     servers: BTreeMap<String, (u16, Option<Guard>)>,
     network: Network,
 }
@@ -37,7 +38,7 @@ impl QemuNbd {
             (self.file(disk, "qcow2"), self.file(disk, "socket"), self.file(disk, "pid"));
         let (port, server) = self.servers.get_mut(disk).context("no such disk")?;
         *server = None;
-        // What one that was killed has left.
+        // Remove the files that a killed server left behind.
         let _ = (std::fs::remove_file(&socket), std::fs::remove_file(&ready));
         let run = self
             .network
@@ -54,7 +55,7 @@ impl QemuNbd {
         until(PATIENCE, "qemu-nbd listens", || Ok(std::fs::exists(&ready)?.then_some(())))
     }
 
-    /// Names that are wrong, an export that is read-only, and one that comes back with another size.
+    /// Tests invalid names, a read-only export, and an export that returns with a different size.
     pub fn refusals(&mut self, programs: &Programs) -> Result<()> {
         let name = self.make("odd")?;
         let node = Node::start(programs, &self.network.dir.join("odd"), Some(self.network.namespace.name()))?;

@@ -1,4 +1,5 @@
-//! A node with a LUN, a replica, a volume and an attachment, each on a disk of one store; and another node that has logged in to that LUN.
+//! Tests a node with a LUN, a replica, a volume and an attachment, each on a disk of the same store. A second node is logged in
+//! to the LUN.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -18,16 +19,16 @@ use crate::pattern::Pattern;
 use crate::target::{Programs, tail};
 
 pub const IQN: &str = "iqn.2026-11.org.plinth.backends:stack";
-/// What is written at the start of each device.
+/// The number of MiB written at the start of each device.
 const MIB: u64 = 4;
-/// Between two rounds of a load.
+/// The pause between two iterations of a load.
 const BREATH: Duration = Duration::from_millis(50);
 
 struct Front {
     disk: &'static str,
-    /// Of the remote disk.
+    /// The name of the remote disk.
     name: String,
-    /// Where the device begins on it.
+    /// The offset of the device's data on the remote disk.
     offset: u64,
     device: PathBuf,
 }
@@ -37,11 +38,11 @@ pub struct Stack<'a> {
     node: Node,
     store: &'a mut dyn Store,
     fronts: Vec<Front>,
-    /// Of the pattern that all have.
+    /// The seed of the pattern that all devices contain.
     seed: u64,
 }
 
-/// A node whose target has a LUN on `disk`, and which looks for PVs among its own devices alone.
+/// Starts a node whose target has a LUN on `disk`. The node scans only its own devices for PVs.
 pub fn node_with_lun(store: &dyn Store, programs: &Programs, disk: &str) -> Result<Node> {
     let dir = store.network().dir.join("node");
     let etc = dir.join("root/etc");
@@ -104,7 +105,7 @@ impl<'a> Stack<'a> {
         ])
     }
 
-    /// A command of `plinth`, which has to succeed.
+    /// Runs a `plinth` command, which must succeed.
     fn run(&self, words: &str) -> Result<String> {
         Ok(self.node.plinth(&words.split(' ').collect::<Vec<_>>())?.success()?.stdout)
     }
@@ -118,7 +119,7 @@ impl<'a> Stack<'a> {
         Ok(status["degraded"].to_string())
     }
 
-    /// Until the status names each remote disk among what is not as it should be, or none.
+    /// Waits until the status reports every remote disk as degraded, or none if `are_named` is false.
     fn wait_until(&self, are_named: bool) -> Result<()> {
         let is_so =
             |degraded: &str| self.fronts.iter().all(|front| degraded.contains(&front.name) == are_named);
@@ -126,7 +127,7 @@ impl<'a> Stack<'a> {
             .with_context(|| self.degraded().unwrap_or_default())
     }
 
-    /// A file with what the store has from `mib` of a device on.
+    /// Copies a device's data at offset `mib` directly from the store into a file, and returns the file's path.
     fn witnessed(&self, front: &Front, mib: u64) -> Result<PathBuf> {
         let ([format, place], network) = (self.store.witness(front.disk), self.store.network());
         let (whole, part) = (network.dir.join("whole.raw"), network.dir.join("part.raw"));
@@ -228,12 +229,12 @@ impl<'a> Stack<'a> {
         self.wait_until(false)
     }
 
-    /// At a place that had nothing: qcow2 forgets that it has.
+    /// Writes to unallocated space, because a killed qcow2 server loses unflushed allocations.
     pub fn unflushed(&mut self) -> Result<()> {
         let source = self.store.network().dir.join("source.raw");
         File::create(&source)?;
         Pattern::new(1000).write(&source, MIB)?;
-        // Open all the time: the last close of a device flushes it.
+        // Keep the devices open, because the last close flushes a device.
         let open = |front: &Front| File::options().write(true).open(&front.device);
         let held = self.fronts.iter().map(open).collect::<Result<Vec<_>, _>>()?;
         for front in &self.fronts {
@@ -249,7 +250,7 @@ impl<'a> Stack<'a> {
     pub fn restarted(&mut self) -> Result<()> {
         self.seed = 2000;
         self.fronts.iter().try_for_each(|front| Pattern::new(self.seed).write(&front.device, MIB))?;
-        // What is in use is left to the next daemon.
+        // Devices that are in use are handed over to the next daemon.
         let _held =
             self.fronts.iter().map(|front| File::open(&front.device)).collect::<Result<Vec<_>, _>>()?;
         self.store.kill();
@@ -260,7 +261,7 @@ impl<'a> Stack<'a> {
             until(PATIENCE, "the LUN's read waits", || Ok(self.degraded()?.contains(name).then_some(())));
         let restarted = noticed.and_then(|()| self.node.stop()).and_then(|()| self.node.launch());
         self.store.revive().and(restarted)?;
-        // A LUN without its medium fails it.
+        // The read may fail, because the LUN has no backing store for a while.
         drop(waits.join());
         for front in &self.fronts {
             let mut last = Ok(());

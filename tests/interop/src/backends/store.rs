@@ -1,4 +1,4 @@
-//! What the cases need of a server of disks.
+//! The interface that the cases need from a remote disk server.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -10,10 +10,10 @@ use testkit::netns::Namespace;
 
 /// The size of each disk.
 pub const DISK_MIB: u64 = 64;
-/// For all that is waited for.
+/// The timeout for every wait.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A namespace with nothing but its loopback, and a folder.
+/// A network namespace with only a loopback interface, and a working directory.
 pub struct Network {
     pub name: &'static str,
     pub namespace: Namespace,
@@ -37,15 +37,15 @@ impl Network {
 
 pub trait Store {
     fn network(&self) -> &Network;
-    /// Makes a disk; gives the name by which Plinth and qemu reach it.
+    /// Creates a disk and returns the name that Plinth and QEMU use for it.
     fn make(&mut self, disk: &str) -> Result<String>;
-    /// What targets.conf says for a LUN on it.
+    /// Returns the targets.conf lines for a LUN on the disk.
     fn backing_store(&self, disk: &str) -> String;
-    /// Its format and its place, for qemu to read it without Plinth's way.
+    /// Returns the disk's format and location, so that QEMU can read it independently of Plinth.
     fn witness(&self, disk: &str) -> [String; 2];
-    /// Has qemu-io do `command` with it.
+    /// Runs the qemu-io `command` on the disk.
     fn change(&mut self, disk: &str, command: &str) -> Result<()>;
-    /// kill -9 of whoever has the data.
+    /// Kills the server that holds the data with SIGKILL.
     fn kill(&mut self);
     fn revive(&mut self) -> Result<()>;
 }

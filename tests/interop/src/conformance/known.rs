@@ -1,20 +1,20 @@
-//! What is known beforehand: tests that a kind rules out, tests that contradict the standard, and stock tgt's outcome.
+//! Known results: tests that do not apply to a LUN kind, tests that contradict the standard, and the results of stock tgt.
 
 use super::LunKind;
 
-/// A test that demands what the standard forbids, on some kinds.
+/// A test that requires behaviour that the standard forbids, on some LUN kinds.
 pub struct Contradiction {
-    /// `Suite.Test`, or what several begin with.
+    /// The test's name as `Suite.Test`, or a common prefix of several names.
     pub tests: &'static str,
-    /// Where it does.
+    /// The LUN kinds on which the test contradicts the standard.
     pub kinds: &'static [LunKind],
-    /// The clause.
+    /// The clause of the standard.
     pub clause: &'static str,
-    /// In what way.
+    /// How the test contradicts the clause.
     pub why: &'static str,
 }
 
-/// All of them. Each still has to pass on another kind.
+/// All known contradictions. Each of these tests must still pass on another LUN kind.
 pub const CONTRADICTIONS: &[Contradiction] = &[
     Contradiction {
         tests: "GetLBAStatus.UnmapSingle",
@@ -46,13 +46,13 @@ pub fn data_loss(suite: &str, kind: LunKind) -> bool {
         || suite.starts_with("Prout")
 }
 
-/// Whether each test of the suite needs a process, and so sessions, of its own: Sanitize.Reservations leaves its RESERVE(6) on the
-/// second session, and what follows it in the same process would meet a conflict.
+/// Whether each test of the suite needs its own process, and therefore its own sessions. Sanitize.Reservations leaves its
+/// RESERVE(6) on the second session, so later tests in the same process would get a reservation conflict.
 pub fn one_by_one(suite: &str) -> bool {
     suite == "Sanitize"
 }
 
-/// Why `test` is not run on `kind`, if it is not.
+/// Returns the reason if `test` is not run on `kind`.
 pub fn not_applicable(test: &str, kind: LunKind) -> Option<&'static str> {
     let writes = ["ProutReserve.Access", "WriteVerify10.Dpo", "WriteVerify12.Dpo", "WriteVerify16.Dpo"];
     if kind == LunKind::ReadOnly && writes.iter().any(|name| test.starts_with(name)) {
@@ -61,7 +61,8 @@ pub fn not_applicable(test: &str, kind: LunKind) -> Option<&'static str> {
     None
 }
 
-/// What stock tgt 1.0.85 does in this round: `F` fails on some kind, `s` is skipped on every kind, nothing if it passes.
+/// Returns the result of stock tgt 1.0.85: `F` if the test fails on some LUN kind, `s` if it is skipped on every kind, and `.` if
+/// it passes.
 pub fn stock(test: &str) -> &'static str {
     if STOCK_FAILS.contains(&test) {
         "F"

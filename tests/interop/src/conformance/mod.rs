@@ -1,27 +1,27 @@
-//! `iscsi-test-cu`, suite by suite, over several kinds of logical unit and two portals.
+//! Runs `iscsi-test-cu` suite by suite, on several kinds of logical unit and two portals.
 //!
-//! The judgement: each test passes whole on at least one kind, and fails on none. What decides whether a test runs at all
-//! (read from the test tool of libiscsi 1.19):
+//! Each test must pass completely on at least one kind and fail on none. These conditions decide whether a test runs, according
+//! to the test tool of libiscsi 1.19:
 //!
-//! | a test is skipped unless | which kinds give it |
+//! | a test is skipped unless | kinds that provide it |
 //! |---|---|
 //! | `--dataloss`, `--allow-sanitize` | all but read-only |
-//! | a second URL to the same unit (its designators in VPD page 83h are compared) | all: two portals |
-//! | READ CAPACITY(16) says LBPME; VPD B2h says LBPU, LBPWS, LBPWS10 | thin, phys |
-//! | ... and there are at least two logical blocks in a physical one | phys |
-//! | INQUIRY says RMB | removable |
-//! | MODE SENSE says WP | read-only |
-//! | REPORT SUPPORTED OPERATION CODES lists each SANITIZE service action; BLOCK ERASE and CRYPTO ERASE only where LBPME is set, with WABEREQ and WACEREQ in VPD B1h | thin, phys |
-//! | SANITIZE OVERWRITE of the whole unit still runs after 5 s | all |
-//! | atomic alignment and granularity of at least 2 in VPD B0h | phys |
+//! | there is a second URL to the same LUN (the designators in VPD page 83h are compared) | all: two portals |
+//! | READ CAPACITY(16) reports LBPME; VPD B2h reports LBPU, LBPWS, LBPWS10 | thin, phys |
+//! | ... and there are at least two logical blocks per physical block | phys |
+//! | INQUIRY reports RMB | removable |
+//! | MODE SENSE reports WP | read-only |
+//! | REPORT SUPPORTED OPERATION CODES lists each SANITIZE service action; BLOCK ERASE and CRYPTO ERASE only if LBPME is set, with WABEREQ and WACEREQ in VPD B1h | thin, phys |
+//! | SANITIZE OVERWRITE of the whole LUN is still running after 5 s | all |
+//! | atomic alignment and granularity are at least 2 in VPD B0h | phys |
 //! | WSNZ is 0 and MAXIMUM WRITE SAME LENGTH is below the capacity | all |
 //! | the opcode is implemented: COMPARE AND WRITE, EXTENDED COPY, RECEIVE COPY RESULTS, WRITE ATOMIC(16), READ DEFECT DATA, SANITIZE | all |
-//! | task management does TARGET WARM RESET and TARGET COLD RESET and answers before the connection goes | all |
-//! | the unit has at most 1fffffh blocks, for READ(6) | all |
-//! | INQUIRY's VERSION is below 6, for the NUL bit of EXTENDED COPY (left out silently) | all |
+//! | the target supports TARGET WARM RESET and TARGET COLD RESET, and replies before it closes the connection | all |
+//! | the LUN has at most 1fffffh blocks, for READ(6) | all |
+//! | INQUIRY's VERSION is below 6, for the NUL bit of EXTENDED COPY (skipped silently) | all |
 //!
-//! Each suite is a process of its own: a hook that a skipped test installed would spoil the commands of later suites. A suite
-//! that hangs or dies is continued test by test.
+//! Each suite runs in its own process, because a hook installed by a skipped test would corrupt the commands of later suites. If
+//! a suite hangs or crashes, its remaining tests are run one by one.
 
 pub mod known;
 pub mod parse;
@@ -52,11 +52,11 @@ pub enum LunKind {
 }
 
 impl LunKind {
-    /// All of them, in the order of the table.
+    /// All kinds, in the order of the table.
     pub const ALL: [Self; 6] =
         [Self::Plain, Self::Thin, Self::Phys, Self::Removable, Self::ReadOnly, Self::Native4k];
 
-    /// The name of its column and of its target.
+    /// Returns the name of the kind's column and target.
     pub fn name(self) -> &'static str {
         match self {
             Self::Plain => "plain",
@@ -68,7 +68,7 @@ impl LunKind {
         }
     }
 
-    /// Its parameters, as tgtadm takes them.
+    /// Returns the kind's LUN parameters for tgtadm.
     pub fn params(self) -> &'static str {
         match self {
             Self::Plain | Self::Native4k => "",
@@ -79,7 +79,7 @@ impl LunKind {
         }
     }
 
-    /// Its block size, if it is not the default.
+    /// Returns the kind's block size, if it is not the default.
     pub fn block_size(self) -> Option<u32> {
         (self == Self::Native4k).then_some(4096)
     }

@@ -1,7 +1,7 @@
-//! What `iscsi-test-cu -V` prints, read truthfully.
+//! Parses the output of `iscsi-test-cu -V`, distinguishing skipped tests from passed ones.
 //!
-//! CUnit knows passed and failed only; libiscsi reports a skipped test as passed and says `[SKIPPED]` in its log. So a test's
-//! outcome is read from its part of the log:
+//! CUnit knows only passed and failed, so libiscsi reports a skipped test as passed and logs `[SKIPPED]`. A test's outcome is
+//! therefore read from its part of the log:
 //!
 //! ```text
 //!   Test: Simple ...          the test begins
@@ -12,26 +12,26 @@
 
 use std::collections::BTreeMap;
 
-/// What became of one test on one LUN kind.
+/// The outcome of one test on one LUN kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// All of it ran and passed.
+    /// The test ran completely and passed.
     Passed,
-    /// It passed, but said that it left steps out that this LUN kind gives no occasion for.
+    /// The test passed, but omitted steps that do not apply to this LUN kind.
     InPart(String),
-    /// It was skipped, or gave up at a step.
+    /// The test was skipped, or stopped early at a step.
     Skipped(String),
-    /// It failed, crashed, or did not end.
+    /// The test failed, crashed or timed out.
     Failed(String),
-    /// The kind rules it out, by the table in `known`.
+    /// The test does not apply to this LUN kind, according to `known`.
     NotApplicable(&'static str),
 }
 
-/// Lines with which a test leaves out a step and goes on.
+/// Log messages that show that a test omitted a step and continued.
 const STEPS_LEFT_OUT: &[&str] =
     &["[SKIPPING]", "Skipping assert", "No alignment restrictions", "No granularity restrictions"];
 
-/// The outcomes in the log of one run, by `Suite.Test`, and the name of a test that began and did not end.
+/// Parses the log of one run. Returns the outcomes by `Suite.Test`, and the name of any test that started but did not finish.
 pub fn parse(log: &str) -> (BTreeMap<String, Outcome>, Option<String>) {
     let mut outcomes = BTreeMap::new();
     let mut suite = String::new();
@@ -59,7 +59,7 @@ pub fn parse(log: &str) -> (BTreeMap<String, Outcome>, Option<String>) {
     (outcomes, open.map(|test| test.name))
 }
 
-/// A test that has begun.
+/// A test that has started but has no verdict yet.
 #[derive(Default)]
 struct Open {
     name: String,

@@ -1,11 +1,11 @@
-//! The table test by test, and the judgement.
+//! Prints the table of tests and the overall verdict.
 
 use super::LunKind;
 use super::known;
 use super::parse::Outcome;
 use super::run::Results;
 
-/// How a test did over all kinds.
+/// A test's result across all LUN kinds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     Good,
@@ -38,7 +38,7 @@ impl Row<'_> {
         }
     }
 
-    /// What to say about one cell, beginning with the word for it.
+    /// Returns the explanation of one cell, starting with a keyword such as `FAILED`.
     fn reason(&self, kind: LunKind, outcome: Option<&Outcome>) -> Option<String> {
         match outcome {
             None => Some("FAILED it never ran".to_owned()),
@@ -65,7 +65,7 @@ impl Row<'_> {
     }
 }
 
-/// Prints everything; true if the judgement is good.
+/// Prints the report. Returns true if the run passed.
 pub fn print(results: &Results, prints_baseline: bool) -> bool {
     let rows: Vec<Row<'_>> = results
         .tests
@@ -113,7 +113,7 @@ fn table(rows: &[Row<'_>], results: &Results) {
     }
 }
 
-/// Why each test that is not good is not, and what excuses those that are excused: one line for each different reason.
+/// Prints why tests failed, were skipped or are excused, with one line per distinct reason.
 fn details(rows: &[Row<'_>]) {
     for row in rows {
         let mut said: Vec<(String, Vec<&str>)> = Vec::new();

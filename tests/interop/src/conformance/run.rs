@@ -1,4 +1,4 @@
-//! Starting the target with a unit of each kind, and the test tool against each.
+//! Starts a target with a LUN of each kind and runs the test tool against it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ pub struct Results {
     pub tests: Vec<String>,
     /// One column for each kind.
     pub columns: Vec<(LunKind, Column)>,
-    /// How often the daemon died, and in which suite.
+    /// One entry for each crash of the daemon, naming the suite.
     pub deaths: Vec<String>,
 }
 
@@ -64,7 +64,7 @@ pub fn run(target: Kind, kinds: &[LunKind], is_wanted: &dyn Fn(&str) -> bool) ->
     Ok(results)
 }
 
-/// One kind's round, against a daemon of its own.
+/// The run for one LUN kind, against its own daemon.
 struct Round {
     kind: LunKind,
     iqn: String,
@@ -106,7 +106,7 @@ impl Round {
         Ok(())
     }
 
-    /// Runs a suite in one process, and what that left open test by test.
+    /// Runs a suite in one process, then runs any tests without a result one by one.
     fn suite(&mut self, suite: &str, mut pending: Vec<String>) -> Result<()> {
         if pending.is_empty() {
             return Ok(());
@@ -124,7 +124,7 @@ impl Round {
         Ok(())
     }
 
-    /// One process of the tool, for a suite or a test.
+    /// Runs one process of the tool, for a suite or a single test.
     fn process(&mut self, suite: &str, what: &str, pending: &mut Vec<String>) -> Result<()> {
         let log = self.logs.join(format!("{what}.log"));
         let limit = Duration::from_secs(if suite == "Sanitize" { 600 } else { 150 });

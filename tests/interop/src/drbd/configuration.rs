@@ -1,7 +1,7 @@
-//! drbd.conf, read and printed by drbdadm, ours and stock: good.txt has files of which both have to say the same, letter by letter,
-//! bad.txt those that both refuse, with the words of ours.
+//! Compares how Plinth's and the stock drbdadm parse and print drbd.conf. good.txt contains files for which their output must be
+//! identical. bad.txt contains files that both reject, with Plinth's expected messages.
 //!
-//! Stock's drbdadm is only ever asked about the file, or with `-d`; what it could run is `/bin/true`.
+//! The stock drbdadm is only queried about the file or run with `-d`, and its helper programs are set to `/bin/true`.
 
 use std::path::Path;
 
@@ -11,11 +11,11 @@ use testkit::command::{Output, Run};
 use crate::round::Round;
 use crate::target::our_binary;
 
-/// The one of 8.4: /usr/sbin/drbdadm speaks for the kernel's release.
+/// The drbdadm of DRBD 8.4. /usr/sbin/drbdadm would choose a version according to the kernel.
 const STOCK: &str = "/usr/lib/drbd/drbdadm-84";
-/// Who the machine is. The last is in no file.
+/// The host names to run as. The last one appears in no file.
 const NODES: [&str; 3] = ["alice", "bob", "zed"];
-/// What both are asked.
+/// The commands to run with both tools.
 const COMMANDS: &[&str] = &[
     "dump",
     "dump-xml",
@@ -43,9 +43,10 @@ const COMMANDS: &[&str] = &[
 struct Case {
     name: String,
     files: Vec<(String, String)>,
-    /// What ours says of it.
+    /// The messages expected from Plinth's drbdadm.
     says: Vec<String>,
-    /// What is otherwise on purpose: node and command (empty where stock reads what ours refuses), and why.
+    /// Intended differences: the node and command, and the reason. The command is empty if the stock tool accepts a file that
+    /// Plinth rejects.
     differences: Vec<(String, String)>,
 }
 
@@ -75,7 +76,7 @@ fn check_all(cases: &[Case], check: fn(&Case, &Path) -> Result<()>) -> Result<()
     Ok(())
 }
 
-/// Cases as their files have them; their first lines say how.
+/// Parses a file of cases. The file's first lines describe its format.
 fn read(text: &str) -> Vec<Case> {
     let mut cases: Vec<Case> = Vec::new();
     let mut lines = text.lines().skip_while(|line| !line.starts_with("== ")).peekable();
@@ -103,7 +104,7 @@ fn read(text: &str) -> Vec<Case> {
     cases
 }
 
-/// The files of a case in a folder of their own.
+/// Writes a case's files to a temporary directory.
 fn written(case: &Case, line_end: &str) -> Result<tempfile::TempDir> {
     let dir = tempfile::Builder::new().prefix("plinth-drbd-").tempdir()?;
     for (name, text) in &case.files {

@@ -1,6 +1,7 @@
-//! Disks that one drbdmeta wrote, read and changed by the other one.
+//! Tests that Plinth's and the stock drbdmeta can read and modify each other's metadata.
 //!
-//! Both work on image files of their own, with the same records of device sizes: `/var/lib/drbd` is a folder of the run for them.
+//! Each tool works on its own image files. They share the records of device sizes, because `/var/lib/drbd` is redirected to a
+//! directory of the test.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -35,7 +36,7 @@ const SIZES: [u64; 12] = [
     1 << 40,
 ];
 
-/// Both tools, and a folder for their images.
+/// Both tools, and a directory for their images.
 struct Both<'a> {
     binary: &'a Path,
     dir: tempfile::TempDir,
@@ -56,7 +57,7 @@ impl Both<'_> {
         Ok(Both { binary, dir })
     }
 
-    /// An empty image.
+    /// Creates an empty image.
     fn image(&self, name: &str, bytes: u64) -> Result<PathBuf> {
         let path = self.dir.path().join(name);
         File::create(&path)?.set_len(bytes).with_context(|| format!("an image of {bytes} bytes"))?;
@@ -76,14 +77,14 @@ impl Both<'_> {
         run.args(["--force", "-", "v08"]).arg(image).arg(place).args(args).output()
     }
 
-    /// The same, which has to end well.
+    /// Runs a tool, which must succeed, and returns its standard output.
     fn done(&self, tool: Tool, image: &Path, place: &str, args: &[&str]) -> Result<String> {
         let output = self.run(tool, image, place, args)?;
         ensure!(output.ok(), "{tool:?} {args:?}: {:?}\n{}", output.code, output.text());
         Ok(output.stdout)
     }
 
-    /// Both do the same to images of their own: they end the same way and leave the same.
+    /// Runs the same command with both tools on their own images. The exit codes and the resulting images must match.
     fn same(&self, images: [&Path; 2], place: &str, args: &[&str]) -> Result<()> {
         let ended: Vec<Option<i32>> = TOOLS
             .iter()
@@ -95,7 +96,7 @@ impl Both<'_> {
     }
 }
 
-/// The blocks of a file that are not zero.
+/// Returns the non-zero blocks of a file.
 fn blocks(path: &Path) -> Result<BTreeMap<u64, Vec<u8>>> {
     let file = File::open(path)?;
     let (mut at, mut found) = (0, BTreeMap::new());
@@ -114,7 +115,7 @@ fn blocks(path: &Path) -> Result<BTreeMap<u64, Vec<u8>>> {
     Ok(found)
 }
 
-/// Another file with the same in it, and the same holes.
+/// Copies a file sparsely.
 fn copy(from: &Path, to: &Path) -> Result<()> {
     let file = File::create(to)?;
     file.set_len(from.metadata()?.len())?;
@@ -125,7 +126,7 @@ fn equal(stock: &Path, ours: &Path) -> Result<()> {
     equal_beside(stock, ours, 0..0)
 }
 
-/// The same, whatever is in a part of them.
+/// Checks that two images are equal outside the byte range `part`.
 fn equal_beside(stock: &Path, ours: &Path, part: Range<u64>) -> Result<()> {
     let (stock, ours) = (blocks(stock)?, blocks(ours)?);
     let differ = |at: &&u64| !part.contains(at) && stock.get(at) != ours.get(at);
@@ -138,7 +139,7 @@ fn equal_beside(stock: &Path, ours: &Path, part: Range<u64>) -> Result<()> {
     Ok(())
 }
 
-/// A dump without the lines that say when and by whom it was made, and without the flags, which stock prints as 0.
+/// Strips from a dump the lines with its time and origin, and the flags, which the stock tool prints as 0.
 fn facts(dump: &str) -> String {
     let is_fact = |line: &&str| !line.contains("flags 0x");
     dump.lines().skip_while(|l| !l.starts_with("version")).filter(is_fact).collect::<Vec<_>>().join("\n")
@@ -162,7 +163,7 @@ fn create(both: &Both<'_>) -> Result<()> {
     ];
     for bytes in SIZES {
         for place in ["internal", "flex-external", "0", "1"] {
-            // Stock begins an index for which the device has no room, and makes a file larger for that.
+            // The stock tool accepts an index that does not fit on the device, and enlarges a file for it.
             if place == "1" && (128 * MIB..129 * MIB).contains(&(bytes - 1)) {
                 continue;
             }
@@ -215,7 +216,7 @@ fn change(both: &Both<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Metadata of a device that was in use, with a random bitmap.
+/// Writes the metadata of a device that has been in use, with a random bitmap.
 fn used(image: &Path, bytes: u64, stripes: Stripes, flags: Flags) -> Result<(Superblock, Layout)> {
     let layout = Layout::new(Place::Internal, bytes, stripes)?;
     let superblock = Superblock {
@@ -231,7 +232,7 @@ fn used(image: &Path, bytes: u64, stripes: Stripes, flags: Flags) -> Result<(Sup
     let mut random = SeededRandom::new(bytes);
     let file = File::options().write(true).open(image)?;
     for page in 0..layout.bitmap_bytes / 4096 {
-        // Runs, words of their own, and pages without a bit.
+        // Mix runs, random words and empty pages.
         let mut words = [0u64; 512];
         let mut at = 0;
         while page % 3 != 2 && at < 512 {
@@ -268,10 +269,10 @@ fn restore(both: &Both<'_>) -> Result<()> {
             for (text, flags) in [(&ours, flags), (&theirs, Flags(0))] {
                 let image = both.image("restored", bytes)?;
                 both.done(tool, &image, "internal", &["restore-md", &text.to_string_lossy()])?;
-                // What a dump does not say.
+                // Adjust the fields that a dump does not contain.
                 let expected = Superblock { flags, log_extents: 257, ..superblock }.encode(&layout);
                 File::options().write(true).open(&original)?.write_all_at(&expected, layout.superblock)?;
-                // Stock leaves a new device without a log.
+                // The stock tool does not write an activity log on a new device.
                 let log = layout.log..layout.log + if tool == Tool::Stock { layout.log_bytes() } else { 0 };
                 equal_beside(&original, &image, log)
                     .with_context(|| format!("{bytes} bytes, {tool:?} from {}", text.display()))?;
@@ -281,7 +282,7 @@ fn restore(both: &Both<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Writes to random extents, as a primary does that is killed then.
+/// Logs writes to random extents, like a primary that then crashes.
 fn write(image: &Path, layout: &Layout, slots: u16, count: u64, random: &mut SeededRandom) -> Result<()> {
     let mut log = ActivityLog::new(slots, layout.stripes)?;
     let file = File::options().write(true).open(image)?;
@@ -317,7 +318,7 @@ fn crash(both: &Both<'_>) -> Result<()> {
         (60_000 * MIB, Stripes::new(3, 5)?, 8000, 20_000),
     ] {
         for flags in [primary, Flags::CONSISTENT] {
-            // A torn block of a log without transactions stock leaves as it is.
+            // The stock tool leaves a torn block unchanged if the log has no transactions.
             for torn in [false, true].into_iter().take(if count == 0 { 1 } else { 2 }) {
                 let what = || format!("{bytes} bytes, {slots} slots, {count} writes, {flags:?}, torn {torn}");
                 let images = [both.image("stock", bytes)?, both.image("ours", bytes)?];
@@ -342,7 +343,7 @@ fn crash(both: &Both<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Stock leaves the bitmap in the wrong place where the new one is larger: there the bits count, not its bytes.
+/// Compares the dumped bits instead of the images' bytes, because the stock tool misplaces the bitmap if the new one is larger.
 fn grow(both: &Both<'_>) -> Result<()> {
     let flags = Flags::CONSISTENT.with(Flags::LOG_CLEAN, true);
     for (before, after) in
@@ -355,7 +356,7 @@ fn grow(both: &Both<'_>) -> Result<()> {
             let bits = |text: &str| text.split_once("\nbm {").map(|parts| parts.1.to_owned());
             let dumped = bits(&both.done(Tool::Ours, image, "internal", &["dump-md"])?);
             File::options().write(true).open(image)?.set_len(after)?;
-            // Each finds by the record of the other one where the metadata were.
+            // Each tool uses the other tool's record to find the old location of the metadata.
             let code =
                 both.run(TOOLS[usize::from(tool == Tool::Stock)], image, "internal", &["get-gi"])?.code;
             ensure!(code == Some(1), "metadata at a place that is the end no more: {code:?}");

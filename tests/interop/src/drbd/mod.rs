@@ -1,4 +1,5 @@
-//! DRBD's tools beside ours: what one writes the other reads, and both say the same of the same file.
+//! Compares Plinth's DRBD tools with the stock ones. Each must read what the other writes, and both must print the same for the
+//! same file.
 
 mod configuration;
 mod metadata;

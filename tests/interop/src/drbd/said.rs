@@ -1,5 +1,5 @@
-//! A pair of our nodes beside what a pair of DRBD 8.4.11 said of the same steps (said.txt), and drbdsetup's description of its options
-//! beside drbd-utils'.
+//! Compares the output of two Plinth nodes with the recorded output of DRBD 8.4.11 for the same steps (said.txt). Also compares
+//! drbdsetup's description of its options with that of drbd-utils.
 
 use std::collections::BTreeSet;
 use std::net::TcpListener;
@@ -15,7 +15,7 @@ use crate::round::Round;
 use crate::target::our_binary;
 use crate::target::{Kind, Programs, sparse_file};
 
-/// The one of 8.4. It is only ever asked about itself.
+/// The drbdsetup of DRBD 8.4. It is run only to print its help.
 const STOCK: &str = "/usr/lib/drbd/drbdsetup-84";
 const NAMES: [&str; 2] = ["alice", "bob"];
 const LIMIT: Duration = Duration::from_secs(60);
@@ -27,7 +27,7 @@ pub fn register(round: &mut Round<'_, '_>) {
     round.add("resource_agent_moves_the_primary", agent);
 }
 
-/// Commands that stock's help lists.
+/// Returns the commands that the stock tool's help lists.
 fn commands() -> Result<Vec<String>> {
     let help = Run::new(STOCK).arg("help").output()?;
     let text = help.text();
@@ -36,7 +36,7 @@ fn commands() -> Result<Vec<String>> {
     Ok(list.split_whitespace().map(str::to_owned).collect())
 }
 
-/// Lines of a description, whatever the order of words that an option chooses from.
+/// Returns the lines of an XML description as a set, ignoring the order of an option's choices.
 fn facts(xml: &str) -> BTreeSet<(String, String)> {
     let mut option = String::new();
     let mut found = BTreeSet::new();
@@ -63,7 +63,7 @@ fn options(binary: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Both nodes, on this machine.
+/// Starts both nodes on this host.
 fn start(dir: &Path) -> Result<[Node; 2]> {
     let programs = Programs::locate(Kind::Ours, dir)?;
     let free = [TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?];
@@ -81,7 +81,7 @@ fn start(dir: &Path) -> Result<[Node; 2]> {
         let dir = dir.join(name);
         std::fs::create_dir_all(dir.join("root/etc"))?;
         std::fs::write(dir.join("root/etc/drbd.conf"), &text)?;
-        // Its handlers have to know who it is, too.
+        // The daemon's handlers also need the node name.
         let around = vec!["env".to_owned(), format!("__DRBD_NODE__={name}")];
         let node = Node::start_in(&programs, &dir, Place { around, ..Place::default() })?;
         adm(&node, name, "drbdadm -- --force create-md r0").success()?;
@@ -95,7 +95,7 @@ fn adm(node: &Node, name: &str, line: &str) -> Run {
     node.command(words.next().unwrap_or_default()).args(words).env("__DRBD_NODE__", name)
 }
 
-/// Runs the resource agent as Pacemaker does; gives its return code and what it said.
+/// Runs the resource agent as Pacemaker does. Returns its exit code and output.
 fn ocf(node: &Node, name: &str, dir: &Path, action: &str) -> Result<(Option<i32>, String)> {
     let file = node.root().join("etc/drbd.conf");
     let run = node.plinth(&["ocf-drbd", action])?.env("__DRBD_NODE__", name).env("HA_SBIN_DIR", dir);
@@ -119,7 +119,7 @@ fn agent() -> Result<()> {
     does(&alice, "alice", "monitor", 7)?;
     does(&alice, "alice", "start", 0)?;
     does(&bob, "bob", "start", 0)?;
-    // Which data count is for an admin to say, once.
+    // An administrator must choose the initial sync source once.
     adm(&alice, "alice", "drbdadm primary --force r0").success()?;
     adm(&alice, "alice", "drbdsetup wait-sync 0 --wfc-timeout=60").success()?;
     does(&alice, "alice", "demote", 0)?;
@@ -143,10 +143,10 @@ fn agent() -> Result<()> {
     Ok(())
 }
 
-/// What a command prints, with its exit code where that is not 0.
+/// Returns a command's output, followed by its exit code if that is not 0.
 fn said(node: &Node, name: &str, line: &str) -> Result<String> {
     if line == "proc" {
-        // It may be a moment old.
+        // The file may be slightly out of date.
         std::thread::sleep(Duration::from_millis(1500));
         let text = std::fs::read_to_string(node.root().join("run/plinth/proc/drbd"))?;
         ensure!(text.starts_with("version: 8.4.11 (api:1/proto:86-101)\n"), "{text}");

@@ -1,4 +1,5 @@
-//! Our replicator and a stock kernel's DRBD as each other's peer: [`rig`] has both nodes, [`scenarios`] what happens to them.
+//! Tests Plinth's replicator with a stock kernel's DRBD as its peer. [`rig`] sets up both nodes, and [`scenarios`] contains the
+//! tests.
 
 mod rig;
 mod scenarios;

@@ -1,4 +1,5 @@
-//! Both nodes: our daemon here, and a stock kernel in a guest, with a disk each for every resource and a link that can be cut.
+//! Test fixture: Plinth's daemon on the host and a stock kernel in a guest. Each resource has a disk on both nodes and a link
+//! that can be cut.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -17,61 +18,61 @@ use crate::kernel::shell::Shell;
 use crate::node::Node;
 use crate::target::{Programs, free_port, sparse_file};
 
-/// How long both may take to say the same, or to have it.
+/// The timeout for both nodes to agree on a state or to have the same data.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// A guest's whole life.
+/// The maximum lifetime of a guest.
 const LIFE: Duration = Duration::from_secs(600);
 /// The first port on which the guest listens.
 const GUEST_PORT: u16 = 7800;
 const BLOCK: usize = 4096;
-/// Short times, so that a link that is back is soon noticed; answers to pings have longer, since the guest is slow.
+/// Short intervals, so that a restored link is noticed quickly. The ping timeout is longer because the guest is slow.
 const NET: &str = "connect-int 1; ping-int 3; ping-timeout 30; verify-alg md5;";
-/// How old what the guest said may be: several cases wait at a time, and each question costs it.
+/// How long the guest's state is cached. Several scenarios poll concurrently, and each query is expensive for the guest.
 const SAID: Duration = Duration::from_millis(500);
-/// DRBD begins slowly otherwise.
+/// Without these options, DRBD starts a resync slowly.
 const DISK: &str = "c-plan-ahead 0; resync-rate 200M; c-min-rate 0;";
 
 /// A resource of one volume.
 #[derive(Clone, Copy, Debug)]
 pub struct Spec {
-    /// Its name.
+    /// The resource's name.
     pub name: &'static str,
-    /// Options of the section `net`.
+    /// Options for the `net` section.
     pub net: &'static str,
-    /// Of each disk, metadata included.
+    /// The size of each disk, including metadata.
     pub bytes: u64,
 }
 
-/// See the module.
+/// Both nodes and the links between them.
 pub struct Rig {
     pub node: RwLock<Node>,
     shell: Mutex<Option<Shell>>,
-    /// Its /proc/drbd, unless somebody did something since.
+    /// The guest's cached /proc/drbd. Every command invalidates it.
     said: Mutex<Option<(Instant, String)>>,
     image: Image,
     logs: PathBuf,
     dir: PathBuf,
     specs: &'static [Spec],
-    /// Of each resource: the way from the guest to us, and the way to the guest.
+    /// For each resource, the relay from the guest to the host and the relay to the guest.
     links: Vec<Mutex<[Relay; 2]>>,
-    /// Where the guest is reached.
+    /// The host ports that are forwarded to the guest, each with its guest port.
     forwards: Vec<(u16, u16)>,
 }
 
-/// What a node says of a volume.
+/// A volume's state as reported by one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct State {
     pub connection: String,
-    /// Its own, and the peer's.
+    /// The node's own role and the peer's.
     pub roles: [String; 2],
     pub disks: [String; 2],
-    /// KiB that may differ.
+    /// Out-of-sync data, in KiB.
     pub out_of_sync: u64,
-    /// KiB that it received.
+    /// Received data, in KiB.
     pub received: u64,
 }
 
-/// A node's configuration: addresses differ, since each sees the other one through a relay.
+/// Returns a node's drbd.conf. The addresses differ between the nodes, because each reaches the other through a relay.
 fn configuration(specs: &[Spec], dir: &Path, me: &str, ports: &[[String; 2]]) -> String {
     let resource = |(minor, spec): (usize, &Spec)| {
         let (dir, letter) = (dir.display(), char::from(b'a' + minor as u8));
@@ -87,7 +88,7 @@ fn configuration(specs: &[Spec], dir: &Path, me: &str, ports: &[[String; 2]]) ->
 }
 
 impl Rig {
-    /// Starts both nodes, each with new metadata on its disks, and all resources up.
+    /// Starts both nodes, creates new metadata on their disks and brings up all resources.
     pub fn start(
         programs: &Programs,
         image: Image,
@@ -111,7 +112,7 @@ impl Rig {
             links.push(Mutex::new(pair));
         }
         let (ours, theirs): (Vec<_>, Vec<_>) = ports.into_iter().unzip();
-        // Handlers, which the daemon runs, know this node by its name.
+        // Handlers that the daemon runs identify this node by its host name.
         let me = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
         let etc = dir.join("root/etc");
         std::fs::create_dir_all(&etc)?;
@@ -138,7 +139,7 @@ impl Rig {
         Ok(rig)
     }
 
-    /// The guest loses its power, and gets it again. Its disks are as they were.
+    /// Cuts the guest's power and boots it again. Its disks keep their contents.
     pub fn cut_power(&self) -> Result<()> {
         lock(&self.shell).take();
         self.boot()?;
@@ -155,7 +156,7 @@ impl Rig {
         Ok(())
     }
 
-    /// What the guest's /proc/drbd says.
+    /// Returns the guest's /proc/drbd.
     fn peer_states(&self) -> Result<String> {
         let mut said = lock(&self.said);
         if let Some((_, text)) = said.as_ref().filter(|(at, _)| at.elapsed() < SAID) {
@@ -166,7 +167,7 @@ impl Rig {
         Ok(text)
     }
 
-    /// Has the guest run a line.
+    /// Runs a shell command in the guest.
     pub fn peer(&self, line: &str) -> Result<String> {
         let said = lock(&self.shell).as_mut().context("the guest is off")?.run(line);
         lock(&self.said).take();
@@ -177,7 +178,7 @@ impl Rig {
         call(&self.node.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// drbdadm here, which has to succeed; what it prints.
+    /// Runs Plinth's drbdadm, which must succeed, and returns its output.
     pub fn ours(&self, line: &str) -> Result<String> {
         let run = self.with_node(|n| n.command("drbdadm").args(line.split(' ')));
         let said = run.output()?;
@@ -186,16 +187,16 @@ impl Rig {
         Ok(said.stdout)
     }
 
-    /// kill -9 of our daemon, and another one.
+    /// Kills Plinth's daemon with SIGKILL and restarts it.
     pub fn kill(&self) -> Result<()> {
         let mut node = self.node.write().unwrap_or_else(PoisonError::into_inner);
         node.kill()?;
         node.launch()
     }
 
-    /// Ends both nodes, and keeps what our daemon said.
+    /// Stops both nodes and saves the daemon's log.
     pub fn finish(self, logs: &Path) -> Result<()> {
-        // For whoever reads why something failed.
+        // Copy the kernel log to the console log, to help diagnose failures.
         let _ = self.peer("dmesg");
         lock(&self.shell).take();
         let mut node = self.node.into_inner().unwrap_or_else(PoisonError::into_inner);
@@ -203,7 +204,7 @@ impl Rig {
         node.stop()
     }
 
-    /// Both nodes die, and each comes back with the other one's disks.
+    /// Crashes both nodes and restarts each with the other's disks.
     pub fn exchange_disks(&self) -> Result<()> {
         let mut node = self.node.write().unwrap_or_else(PoisonError::into_inner);
         node.kill()?;
@@ -221,7 +222,7 @@ impl Rig {
         self.peer("drbdadm up all").map(drop)
     }
 
-    /// The resource of that name.
+    /// Looks up a resource by name.
     pub fn pair(&self, name: &str) -> Result<Pair<'_>> {
         let minor = self.specs.iter().position(|spec| spec.name == name);
         let minor = minor.with_context(|| format!("no resource {name}"))?;
@@ -238,12 +239,12 @@ pub struct Pair<'a> {
 }
 
 impl Pair<'_> {
-    /// `drbdadm WORDS RESOURCE` here.
+    /// Runs `drbdadm WORDS RESOURCE` on the Plinth node.
     pub fn ours(&self, words: &str) -> Result<String> {
         self.rig.ours(&format!("{words} {}", self.name))
     }
 
-    /// The same in the guest.
+    /// Runs `drbdadm WORDS RESOURCE` in the guest.
     pub fn peer(&self, words: &str) -> Result<String> {
         self.rig.peer(&format!("drbdadm {words} {}", self.name))
     }
@@ -253,7 +254,7 @@ impl Pair<'_> {
         format!("/dev/drbd{}", self.minor)
     }
 
-    /// Makes our device a block device of this machine.
+    /// Attaches Plinth's device as a block device of this host.
     pub fn attach(&self) -> Result<PathBuf> {
         let said = self.rig.with_node(|n| n.plinth(&["attach", &self.device()]))?.success()?;
         let device = said.stdout.split_whitespace().find(|word| word.starts_with("/dev/loop"));
@@ -264,7 +265,7 @@ impl Pair<'_> {
         self.rig.with_node(|n| n.plinth(&["detach", &self.device()]))?.success().map(drop)
     }
 
-    /// Cuts the link, or mends it.
+    /// Cuts or restores the link.
     pub fn link(&self, up: bool) -> Result<()> {
         for relay in lock(&self.rig.links[self.minor]).iter_mut() {
             if up { relay.mend()? } else { relay.cut() }
@@ -273,10 +274,10 @@ impl Pair<'_> {
         Ok(())
     }
 
-    /// What both say: this node, and the kernel.
+    /// Returns the state reported by Plinth and by the kernel.
     pub fn states(&self) -> Result<[State; 2]> {
         let ours = self.rig.with_node(|n| n.root().join("run/plinth/proc/drbd"));
-        // It is not there while the daemon starts.
+        // The file does not exist while the daemon is starting.
         let ours = std::fs::read_to_string(ours).unwrap_or_default();
         let theirs = self.rig.peer_states()?;
         let found =
@@ -284,7 +285,7 @@ impl Pair<'_> {
         Ok([found(&ours)?, found(&theirs)?])
     }
 
-    /// Waits until both say that they have the same, with these roles (ours first), and demands that it is so.
+    /// Waits until both nodes are up to date with `roles` (Plinth's first), then checks that their disks are identical.
     pub fn same(&self, roles: [&str; 2]) -> Result<()> {
         self.both(roles, ["UpToDate"; 2])?;
         if !["protocol A", "protocol B"].iter().any(|name| self.rig.specs[self.minor].net.contains(name)) {
@@ -295,7 +296,7 @@ impl Pair<'_> {
         converged.or_else(|_| self.compare())
     }
 
-    /// Waits until both say that they are connected, with these roles and disks (ours first).
+    /// Waits until both nodes report that they are connected, with these roles and disk states (Plinth's first).
     pub fn both(&self, roles: [&str; 2], disks: [&str; 2]) -> Result<()> {
         let turned = |pair: [&str; 2]| [pair[1].to_owned(), pair[0].to_owned()];
         let mut last = None;
@@ -314,7 +315,8 @@ impl Pair<'_> {
         found.with_context(|| format!("{last:?}"))
     }
 
-    /// Waits until both have been connected like that, be it for a moment that a look at their states misses.
+    /// Waits until both nodes have been in these connection states. It searches the logs, because polling could miss a brief
+    /// state.
     pub fn was(&self, connections: [&str; 2]) -> Result<()> {
         let [own, peer] = connections;
         let (volume, turn) = (format!("block drbd{}: conn(", self.minor), format!("-> {own} )"));
@@ -329,7 +331,7 @@ impl Pair<'_> {
         })
     }
 
-    /// Changes blocks of one disk behind its node's back.
+    /// Corrupts blocks of one disk without its node's knowledge.
     pub fn spoil(&self, ours: bool, blocks: &[u64]) -> Result<()> {
         let side = if ours { "ours" } else { "peer" };
         let path = self.rig.dir.join(format!("{side}{}.img", self.minor));
@@ -350,12 +352,12 @@ impl Pair<'_> {
         Ok(data)
     }
 
-    /// What the device has.
+    /// Returns the device's size in bytes.
     pub fn bytes(&self) -> Result<u64> {
         Ok(self.data("ours")?.len() as u64)
     }
 
-    /// Demands that both disks have the same data.
+    /// Checks that both disks contain the same data.
     pub fn compare(&self) -> Result<()> {
         let (ours, theirs) = (self.data("ours")?, self.data("peer")?);
         ensure!(
@@ -375,7 +377,7 @@ impl Pair<'_> {
     }
 }
 
-/// The two lines that /proc/drbd has for a device.
+/// Parses a device's two lines in /proc/drbd.
 fn parse(text: &str, minor: usize) -> Option<State> {
     let start = format!("{minor}: ");
     let mut lines = text.lines().skip_while(|line| !line.trim_start().starts_with(&start));

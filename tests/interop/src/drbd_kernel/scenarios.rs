@@ -1,5 +1,5 @@
-//! What happens to both nodes. Each case has a resource of its own, so that several go on at a time while the guest, which is slow, does
-//! one thing after the other.
+//! The replication scenarios. Each has its own resource, so that several can run concurrently while the slow guest executes one
+//! command at a time.
 
 use std::time::Duration;
 
@@ -20,13 +20,13 @@ pub const SPECS: &[Spec] = &[
     Spec { name: "cut", net: "", bytes: 24 * MIB },
     Spec { name: "moves", net: "", bytes: 32 * MIB },
     Spec { name: "both", net: "allow-two-primaries;", bytes: 16 * MIB },
-    // No multiple of a block.
+    // The size is not a multiple of the block size.
     Spec {
         name: "digests",
         net: "protocol B; csums-alg sha1; data-integrity-alg sha1; cram-hmac-alg sha1; shared-secret open;",
         bytes: 16 * MIB + 1536,
     },
-    // The bitmap has no bits to spare.
+    // The size leaves no spare bits in the bitmap.
     Spec {
         name: "behind",
         net: "protocol A; cram-hmac-alg sha256; shared-secret sesame;",
@@ -67,7 +67,8 @@ pub fn run(rig: &Rig, deaths: u32) -> Result<()> {
     Ok(())
 }
 
-/// The first resync goes from us to the kernel. Then the link breaks while we write, and only what changed is copied.
+/// The initial sync goes from Plinth to the kernel. The link is then cut while Plinth writes, and only the changed blocks are
+/// resynced.
 fn cut(pair: Pair<'_>) -> Result<()> {
     pair.both(NOBODY, ["Inconsistent"; 2])?;
     pair.ours("primary --force")?;
@@ -80,14 +81,14 @@ fn cut(pair: Pair<'_>) -> Result<()> {
         pair.link(false)?;
         writer.join().ok().context("the writer panicked")?
     })?;
-    // A fast machine may have been through before that.
+    // On a fast host, the writer may have finished before the cut.
     scatter(&device, 4, 50, 2000)?;
     let before = pair.states()?[1].received;
     pair.link(true)?;
     pair.same(PRIMARY)?;
     let copied = pair.states()?[1].received - before;
     ensure!(copied > 0 && copied <= 8000, "{copied} KiB were copied, and 8000 were written to");
-    // The same by the tools of either side.
+    // Repeat, disconnecting with drbdadm instead.
     pair.peer("disconnect")?;
     scatter(&device, 3, 20, 5000)?;
     pair.peer("connect")?;
@@ -97,7 +98,7 @@ fn cut(pair: Pair<'_>) -> Result<()> {
     pair.same(NOBODY)
 }
 
-/// The first resync comes from the kernel, which makes a file system; then it is ours.
+/// The initial sync comes from the kernel, which creates a file system. Plinth then becomes primary and verifies it.
 fn moves(pair: Pair<'_>) -> Result<()> {
     pair.both(NOBODY, ["Inconsistent"; 2])?;
     pair.peer("primary --force")?;
@@ -121,7 +122,7 @@ fn moves(pair: Pair<'_>) -> Result<()> {
     pair.same(PRIMARY)
 }
 
-/// Both write, first to places of their own and then to the same.
+/// Both nodes write, first mostly to different blocks and then to the same blocks.
 fn both_write(pair: Pair<'_>) -> Result<()> {
     pair.both(NOBODY, ["Inconsistent"; 2])?;
     pair.ours("-- --clear-bitmap new-current-uuid")?;
@@ -139,7 +140,7 @@ fn both_write(pair: Pair<'_>) -> Result<()> {
     pair.detach()
 }
 
-/// What differs is found by either side, exactly, and copied by digests.
+/// A verify from either side finds exactly the differing blocks, and a checksum-based resync repairs them.
 fn digests(pair: Pair<'_>) -> Result<()> {
     pair.both(NOBODY, ["Inconsistent"; 2])?;
     pair.peer("primary --force")?;
@@ -147,7 +148,8 @@ fn digests(pair: Pair<'_>) -> Result<()> {
     pair.rig.peer(&format!("scatter {} 20 4000", pair.device()))?;
     pair.peer("secondary")?;
     pair.same(NOBODY)?;
-    // Each finds what the other one's disk lost. DRBD copies it at the next connection if there is a primary, and from there.
+    // Each node finds the corruption on the other's disk. If there is a primary, DRBD resyncs the blocks from it at the next
+    // connection.
     for ours in [true, false] {
         let adm = |on_ours, words| if on_ours { pair.ours(words) } else { pair.peer(words) };
         let roles = if ours { ["Secondary", "Primary"] } else { PRIMARY };
@@ -167,7 +169,8 @@ fn digests(pair: Pair<'_>) -> Result<()> {
     Ok(())
 }
 
-/// A peer that is behind. Its module drops the last bits of such a bitmap with each attach: what it wrote there arrives all the same.
+/// Tests a peer that lags behind. At this bitmap size, the kernel module drops the last bits on every attach. Its writes to those
+/// blocks must still reach Plinth.
 fn behind(pair: Pair<'_>) -> Result<()> {
     pair.both(NOBODY, ["Inconsistent"; 2])?;
     pair.ours("primary --force")?;
@@ -192,7 +195,7 @@ fn behind(pair: Pair<'_>) -> Result<()> {
     pair.same(NOBODY)
 }
 
-/// Whoever writes goes ahead of the link, and copies afterwards what it only noted.
+/// The writing node pulls ahead of a congested link, and later resyncs the blocks that it only marked in its bitmap.
 fn ahead(pair: Pair<'_>) -> Result<()> {
     pair.both(NOBODY, ["Inconsistent"; 2])?;
     pair.ours("-- --clear-bitmap new-current-uuid")?;
@@ -212,7 +215,7 @@ fn ahead(pair: Pair<'_>) -> Result<()> {
     pair.same(["Secondary", "Primary"])
 }
 
-/// Two resources that have the same on both sides, whichever cases were run before.
+/// Returns two resources that are in sync, regardless of which scenarios ran before.
 fn two(rig: &Rig) -> Result<[Pair<'_>; 2]> {
     let pairs = [rig.pair("cut")?, rig.pair("moves")?];
     for pair in &pairs {
@@ -225,7 +228,7 @@ fn two(rig: &Rig) -> Result<[Pair<'_>; 2]> {
     Ok(pairs)
 }
 
-/// A node dies while both write, each to a device of its own, and comes back: what was answered is on both disks.
+/// A node crashes and restarts while each node writes to a different device. Every acknowledged write must end up on both disks.
 fn deaths_of(rig: &Rig, die: fn(&Rig) -> Result<()>) -> Result<()> {
     let [cut, moves] = two(rig)?;
     cut.ours("primary")?;
@@ -247,7 +250,7 @@ fn deaths_of(rig: &Rig, die: fn(&Rig) -> Result<()>) -> Result<()> {
     moves.same(NOBODY)
 }
 
-/// A node dies while all data go from each to the other.
+/// A node crashes during full resyncs in both directions.
 fn in_resyncs(rig: &Rig, die: fn(&Rig) -> Result<()>) -> Result<()> {
     let [cut, moves] = two(rig)?;
     cut.ours("primary")?;

@@ -1,4 +1,4 @@
-//! A stock kernel's GFS2 and our mount: what one wrote is there for the other, also where either one was cut off.
+//! Tests that a stock kernel's GFS2 and Plinth's each see what the other wrote, including after a crash of either.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,11 +16,12 @@ use crate::kernel::shell::Shell;
 use crate::node::Node;
 use crate::target::{Kind, Programs};
 
-/// Names in the largest directory, unless more are asked for.
+/// The default number of entries in the largest directory.
 pub const ENTRIES: usize = 300;
 
-/// What both sides are asked of the tree below `.`. The guest is emulated and its console slow: of large files it reads the end, and
-/// of large directories it prints a digest. Numbers of devices are left out: Linux 6.1 reads them as 0:0, its own too.
+/// The script that describes the tree under `.` on both sides. The guest is emulated and its console is slow, so the script reads
+/// only the end of large files and prints a digest of large directories. It omits device numbers, because Linux 6.1 reads them as
+/// 0:0, even those that it wrote.
 const SEEN: &str = "facts='%i %f %h %u %g %s %b %Y %Z %n' && \
     find . -print0 -name many -prune | xargs -0 stat -c \"$facts\" && \
     find . -name many -prune -o -type f -size -4096k -print0 | xargs -0 md5sum && \
@@ -30,7 +31,8 @@ const SEEN: &str = "facts='%i %f %h %u %g %s %b %Y %Z %n' && \
     for f in $(find . -name many -prune -print); do \
     echo $f $(printf '%s\\0' $f/* | xargs -0 stat -c \"$facts\" | sort | md5sum) $(printf '%s\\0' $f/* | xargs -0 md5sum | sort | md5sum); done";
 
-/// What the kernel does to a file system: files of all sizes, many names, some of them gone, attributes, and what inherits an ACL.
+/// The kernel's workload: files of all sizes, many directory entries with some deleted, extended attributes, and a directory that
+/// inherits an ACL.
 const WORK: &str = "mkdir theirs && cd theirs && mkdir many deep special && \
     for i in $(seq 400); do echo $i > many/a-rather-long-name-$i; done && \
     rm many/*7 && seq 300000 > large && seq 9 > small && mkdir -p deep/a/b/c && mv large deep/a/b/c && ln small deep/second && \
@@ -38,7 +40,7 @@ const WORK: &str = "mkdir theirs && cd theirs && mkdir many deep special && \
     setfattr -n user.small -v 1 special && setfattr -n user.large -v \"$(seq 3000)\" special && \
     cd ../ours && mv many/0 sizes && rm many/*77 && echo more >> sizes/size-3864 && mkdir special/theirs && cd .. && sync";
 
-/// A line that succeeds if the ACL and the limit that we set hold.
+/// Returns a shell command that succeeds if the ACL and the quota limit that Plinth set are enforced.
 fn rights() -> String {
     let stranger = FRIEND + 1;
     let write = "dd if=/dev/zero of=ours/special/large bs=256k count=16 conv=fsync";
@@ -58,7 +60,7 @@ fn same(ours: &str, theirs: &str) -> Result<()> {
     Ok(())
 }
 
-/// Demands that the first `synced` files of a load are in `directory`, for who runs the line.
+/// Checks that the first `synced` files of a load are intact in `directory`. `run` executes the check on the side under test.
 fn has_load(directory: &str, synced: usize, run: impl FnOnce(&str) -> Result<String>) -> Result<()> {
     let written = format!("for i in $(seq {synced}); do seq $i $((i * {LINES})); done | md5sum");
     let written = Run::new("sh").args(["-c", &written]).success()?.stdout;
@@ -67,10 +69,10 @@ fn has_load(directory: &str, synced: usize, run: impl FnOnce(&str) -> Result<Str
     Ok(())
 }
 
-/// Takes the guest's power while it writes to `cut`. Gives how many files of `their-load` were synced.
+/// Cuts the guest's power while it writes to `cut`. Returns the number of files in `their-load` that were synced.
 ///
-/// All files are created beforehand. The kernel allocates, initializes and links an inode in three transactions, so a power cut during
-/// a create can leak the inode, which both checkers would report.
+/// All files are created beforehand. The kernel allocates, initializes and links an inode in three transactions, so a power cut
+/// during a create can leak the inode, which both checkers would report.
 fn cut_off(mut shell: Shell) -> Result<usize> {
     let synced = format!(
         "for i in $(seq 200); do seq $i $((i * {LINES})) > their-load/$i && sync their-load/$i their-load && echo $i >> /tmp/synced; done"
@@ -92,7 +94,7 @@ fn boot(image: &Image, logs: &Path, machine: &Machine) -> Result<Shell> {
     Shell::boot_with(image, &[("getfattr", &get), ("setfattr", &set)], logs, &[], script, machine)
 }
 
-/// See the module.
+/// Passes two file systems from Plinth to the kernel and back: one unmounted cleanly, and one after a crash.
 pub fn run(image: &Image, scratch: &Path, logs: &Path, entries: usize) -> Result<()> {
     let patience = Duration::from_secs(90) + Duration::from_millis(20) * entries.try_into()?;
     let mut node = Node::start(&Programs::locate(Kind::Ours, scratch)?, &scratch.join("node"), None)?;
@@ -110,7 +112,7 @@ pub fn run(image: &Image, scratch: &Path, logs: &Path, entries: usize) -> Result
     let served = Served::mount(&mut node, &cut)?;
     served.fill("ours", ENTRIES)?;
     let ours_synced = served.kill()?;
-    // Its own journal is replayed by the kernel, and a copy's by us.
+    // The kernel replays the original's journal, and Plinth replays a copy's.
     std::fs::copy(&cut, &copy)?;
     let served = Served::mount(&mut node, &copy)?;
     let replayed = served.run(SEEN, patience)?;
@@ -141,7 +143,7 @@ pub fn run(image: &Image, scratch: &Path, logs: &Path, entries: usize) -> Result
         if *disk == cut {
             has_load("their-load", theirs_synced, |line| served.run(line, patience))?;
         }
-        // The kernel does not count what root takes.
+        // The kernel does not count root's usage.
         served.has_counted(&[0])?;
         served.fill("ours-again", ENTRIES)?;
         served.unmount()?;

@@ -1,4 +1,4 @@
-//! Our GFS2 and others on the same file systems: fsck.gfs2 and mkfs.gfs2 of gfs2-utils, and a stock kernel in qemu.
+//! Tests Plinth's GFS2 against fsck.gfs2 and mkfs.gfs2 from gfs2-utils, and against a stock kernel in QEMU.
 
 mod kernel;
 mod served;
@@ -60,7 +60,7 @@ fn make(image: &Path, mib: u64, block_bytes: u32, journals: u32) -> Result<()> {
     Ok(())
 }
 
-/// Both checkers find nothing.
+/// Checks that neither Plinth's checker nor the stock fsck.gfs2 finds a fault.
 fn clean(image: &Path) -> Result<()> {
     let report = gfs2_check::check(&mut FileDisk::open(image, false)?)?;
     ensure!(report.is_clean(), "our checker: {:#?}", report.faults);

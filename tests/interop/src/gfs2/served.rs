@@ -1,4 +1,4 @@
-//! A file system that a node daemon has mounted, and what programs write to it.
+//! A GFS2 file system mounted by a node daemon, and workloads that write to it.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -14,16 +14,16 @@ use testkit::wait::until;
 
 use crate::node::Node;
 
-/// Who owns `special`, who may write to `special/owned` by its ACL, and the limit of the first in MiB.
+/// The owner of `special`. `FRIEND` may write to `special/owned` through its ACL, and `LIMIT` is the owner's quota in MiB.
 pub const OWNER: u32 = 1000;
 pub const FRIEND: u32 = 1001;
 const LIMIT: &str = "1";
-/// For the kernel as for us.
+/// The mount options for both the kernel and Plinth.
 pub const OPTIONS: &str = "acl,quota=on";
-/// Lines that each file of a load has more than the one before.
+/// File n of a load contains the numbers from n to n times this value, one per line.
 pub const LINES: usize = 300;
 
-/// Dropped, it is torn off.
+/// A mounted file system. It is forcibly unmounted on drop.
 pub struct Served<'a> {
     node: &'a mut Node,
     at: PathBuf,
@@ -38,13 +38,13 @@ impl<'a> Served<'a> {
         Ok(Served { node, at, is_mounted: true })
     }
 
-    /// A line of shell in its root; what it printed.
+    /// Runs a shell command in the mount's root directory and returns its output.
     pub fn run(&self, line: &str, limit: Duration) -> Result<String> {
         let shell = Run::new("bash").args(["-o", "pipefail", "-c", line]).env("LC_ALL", "C");
         Ok(shell.dir(&self.at).limit(limit).success()?.stdout)
     }
 
-    /// Demands that quotas say what the files have, but for the owners whose number is among `but`.
+    /// Checks that the quota usage matches the files, except for the owner IDs in `but`.
     pub fn has_counted(&self, but: &[u32]) -> Result<()> {
         let said = self.node.command("gfs2_quota").args(["check", "-f"]).arg(&self.at).output()?;
         let is_excused = |line: &str| but.iter().any(|id| line.contains(&format!(" {id}: scan")));
@@ -59,7 +59,7 @@ impl<'a> Served<'a> {
         Ok(())
     }
 
-    /// Makes the directory `name` with something of everything, and `entries` names in its `many`.
+    /// Creates the directory `name` with every kind of content, including a subdirectory `many` with `entries` entries.
     pub fn fill(&self, name: &str, entries: usize) -> Result<()> {
         let top = directory(&self.at, name)?;
         contents(&top).context("contents")?;
@@ -70,7 +70,7 @@ impl<'a> Served<'a> {
         self.node.command("gfs2_tool").arg("sync").arg(&self.at).success().map(drop)
     }
 
-    /// Kills the daemon under load, and starts another one. Gives how many files of `load` were synced.
+    /// Kills the daemon under load and restarts it. Returns the number of files in `load` that were synced.
     pub fn kill(self) -> Result<usize> {
         let (load, churn) = (directory(&self.at, "load")?, directory(&self.at, "churn")?);
         File::open(&self.at)?.sync_all()?;
@@ -114,14 +114,14 @@ fn write_synced(load: &Path, number: usize, synced: &AtomicUsize) -> Result<()> 
     Ok(())
 }
 
-/// Nothing of it is synced, and blocks of metadata become those of content.
+/// Creates and removes files without syncing, so that metadata blocks are reused as data blocks.
 fn come_and_go(churn: &Path, number: usize) -> Result<()> {
     let new = file(churn, "new", number as u64 % 3 * 3_000_000, number % 7 * 3000)?;
     fs::rename(new, churn.join((number % 5).to_string()))?;
     Ok(fs::remove_dir(directory(churn, "directory")?)?)
 }
 
-/// `len` bytes that say whose they are.
+/// Returns `len` bytes that identify their file.
 fn pattern(name: &str, len: usize) -> Vec<u8> {
     format!("{name} {len}\n").bytes().cycle().take(len).collect()
 }
@@ -140,7 +140,7 @@ fn file(at: &Path, name: &str, offset: u64, len: usize) -> Result<PathBuf> {
 }
 
 fn contents(top: &Path) -> Result<()> {
-    // Of blocks of 4 KiB: what an inode's own has room for, and the pointers in it and in others.
+    // With 4 KiB blocks: the bytes that fit in a stuffed inode, the pointers in an inode, and the pointers in an indirect block.
     let (stuffed, direct, indirect) = (3864, 483u64, 509u64);
     let sizes = directory(top, "sizes")?;
     for len in [0, 1, stuffed, stuffed + 1, 4097, 3_000_000] {
@@ -164,7 +164,7 @@ fn contents(top: &Path) -> Result<()> {
     rustix::fs::fallocate(opened("reserved", 10)?, FallocateFlags::empty(), 0, 300_000)?;
     let mut journaled = opened("journaled", 0)?;
     rustix::fs::ioctl_setflags(&journaled, IFlags::JOURNALING)?;
-    // It looks like metadata at the start of its second block.
+    // Make the start of the second block look like metadata.
     let mut content = pattern("journaled", 300_000);
     content[4096..4100].copy_from_slice(&gfs2_ondisk::MAGIC.to_be_bytes());
     Ok(journaled.write_all(&content)?)
@@ -195,7 +195,7 @@ fn specials(top: &Path) -> Result<()> {
     for (name, len) in [("user.small", 9), ("user.empty", 0), ("user.large", 65536), ("trusted.t", 3000)] {
         rustix::fs::setxattr(&owned, name, &pattern(name, len), XattrFlags::empty())?;
     }
-    // For the owner and its friend alone.
+    // An ACL that grants access only to the owner and `FRIEND`.
     let mut list = 2u32.to_le_bytes().to_vec();
     let none = u32::MAX;
     for (tag, rights, id) in [(1u16, 7u16, none), (2, 7, FRIEND), (4, 0, none), (16, 7, none), (32, 0, none)]

@@ -1,4 +1,4 @@
-//! Our commands and those of gfs2-utils, call by call.
+//! Compares Plinth's GFS2 commands with those of gfs2-utils, call by call.
 
 use std::path::Path;
 
@@ -10,14 +10,14 @@ use crate::target::our_binary;
 
 const UUID: &str = "00112233-4455-6677-8899-aabbccddeeff";
 
-/// Runs a command line in `dir`, with our tool or the stock one.
+/// Runs a command line in `dir`, with Plinth's tool or the stock one.
 fn run(dir: &Path, is_ours: bool, line: &str) -> Result<Output> {
     let mut words = line.split(' ');
     let program = if is_ours { Run::new(our_binary()?) } else { Run::new(words.next().unwrap_or_default()) };
     program.args(words).dir(dir).env("PLINTH_ROOT", dir).input("").output()
 }
 
-/// How two outputs differ. Our complaints begin as theirs do, and go on with what would be right.
+/// Describes how two outputs differ. Plinth's error messages must start with the stock text, and may add what would be valid.
 fn difference(line: &str, ours: &Output, stock: &Output) -> Option<String> {
     let first = |output: &Output| output.stderr.lines().next().unwrap_or_default().to_owned();
     if ours.code != stock.code || !first(ours).starts_with(&first(stock)) {
@@ -36,7 +36,7 @@ fn difference(line: &str, ours: &Output, stock: &Output) -> Option<String> {
     Some(format!("{line}: we print {ours:?}, they {stock:?}"))
 }
 
-/// Plays the lines on a file `image` of each side's own, which `prepare` makes.
+/// Runs the command lines with both tools, each on its own file `image` created by `prepare`.
 fn play(scratch: &Path, lines: &[String], prepare: &dyn Fn(&Path) -> Result<()>) -> Result<()> {
     let (ours, stock) = (tempfile::tempdir_in(scratch)?, tempfile::tempdir_in(scratch)?);
     prepare(ours.path())?;
@@ -107,7 +107,7 @@ pub fn edit(scratch: &Path) -> Result<()> {
 
 pub fn repairs(scratch: &Path, count: u64) -> Result<()> {
     let (image, mut failures) = (scratch.join("repaired"), Vec::new());
-    // A few are spread over all sorts.
+    // If there are few seeds, spread them over all kinds of corruption.
     for seed in (0..count).map(|number| {
         number * (Damage::SORTS / count.max(1)).max(1) + if count < Damage::SORTS { 4 } else { 0 }
     }) {

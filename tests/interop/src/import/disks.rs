@@ -1,4 +1,4 @@
-//! One kernel logs in to its own LIO, to a stock tgtd, and to a plinthd that has the imports of both.
+//! One kernel logs in to its own LIO target, to a stock tgtd, and to a plinthd that has imported both configurations.
 
 use std::path::Path;
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub fn same() -> Result<()> {
         format!("{}\n{}", include_str!("../../guest/import.sh"), configfs(&serde_json::from_str(saved)?));
     let mut guest =
         star.inside(Host(1), || Shell::boot(&image, &dir.join("guest"), &[], &script, &Machine::new(LIFE)))?;
-    // The old portal, the new port, target, initiator, its account, and the disks that it sees.
+    // The old portal, the new port, the target, the initiator, its account, and the number of disks that it sees.
     let tgt = format!("10.0.2.2:{}", stock.portals()[0].port());
     let logins = [
         ("127.0.0.1:3260", 3260, "private", "alice", ALICE, 2),
@@ -71,7 +71,7 @@ pub fn same() -> Result<()> {
     Ok(())
 }
 
-/// A stock daemon with ids that it derives and ids that it is given, and what it shows.
+/// Starts a stock tgtd with both derived and explicit IDs. Returns it with the output of `tgtadm --op show`.
 fn tgt(dir: &Path, namespace: &str) -> Result<(Target, String)> {
     let programs = Programs::locate(Kind::Stock, dir)?;
     let mut stock = Target::start(
@@ -110,7 +110,7 @@ fn word(value: &Value) -> String {
     )
 }
 
-/// Lines of shell that give the kernel a saveconfig.json: the guest has no Python for rtslib.
+/// Translates a saveconfig.json into shell commands for configfs, because the guest has no Python for rtslib.
 fn configfs(saved: &Value) -> String {
     let put = |file: String, value: &Value| format!("printf %s '{}' >{file}\n", word(value));
     let attributes = |at: &str, of: &Value| -> String {

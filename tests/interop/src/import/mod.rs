@@ -1,4 +1,5 @@
-//! `plinth import`: a real plinthd runs what was imported of each kind, and a stock kernel sees the same disks before and after.
+//! Tests `plinth import`. A real plinthd runs each kind of imported configuration, and a stock kernel must see the same disks
+//! before and after.
 
 mod disks;
 mod nodes;
@@ -12,7 +13,7 @@ use testkit::suite::Suite;
 use crate::round::{LONG_TIMEOUT, Round};
 use crate::target::our_binary;
 
-/// A sample of the crate's own tests, with its name.
+/// The name and text of a sample from the import crate's own tests.
 macro_rules! sample {
     ($name:literal) => {
         ($name, include_str!(concat!("../../../../plinth/import/tests/import/samples/", $name)))
@@ -30,7 +31,7 @@ pub fn register(suite: &mut Suite<'_>) {
     round.add("qemu_sees_the_same_disks_as_from_lio_and_tgt", disks::same).timeout(LONG_TIMEOUT);
 }
 
-/// Imports files of these names and texts into the root below `dir`; all of it has to be carried over.
+/// Imports `files`, given as names and texts, into the root under `dir`. Everything in them must be converted.
 fn import(dir: &Path, files: &[(&str, String)]) -> Result<String> {
     std::fs::create_dir_all(dir)?;
     let mut run = Run::new(our_binary()?).args(["import", "--yes"]).env("PLINTH_ROOT", dir.join("root"));

@@ -1,4 +1,4 @@
-//! Two nodes with what was imported on each.
+//! Tests two nodes that each run an imported configuration.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use crate::star::{Host, Star};
 use crate::target::{Kind, Programs, our_binary, sparse_file, tail};
 
 const HOSTS: [Host; 2] = [Host(1), Host(2)];
-/// Stands for the samples' 192.0.2.200.
+/// Replaces the samples' address 192.0.2.200.
 const SERVICE: Host = Host(201);
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A sample with the addresses of the star for its nodes. Its fence devices lead to nobody but the nodes' own loopback.
+/// Rewrites a sample to use the test network's addresses. Its fence devices point only to the nodes' own loopback interface.
 fn placed(text: &str) -> String {
     let text = text.replace("192.0.2.200", &SERVICE.address().to_string()).replace("192.0.2.9", "127.0.0.1");
     HOSTS.iter().fold(text, |text, host| {
@@ -38,7 +38,7 @@ fn start(star: &Star, dir: &Path) -> Result<Vec<Node>> {
         .collect()
 }
 
-/// The address of `files` comes up on the second node, where they want it.
+/// Checks that the service address in `files` starts on the second node, as the files specify.
 pub fn service(files: &[(&str, &str)]) -> Result<()> {
     let (star, dir) = (Star::make(2)?, tempfile::tempdir()?);
     let files: Vec<_> = files.iter().map(|(name, text)| (*name, placed(text))).collect();
@@ -60,7 +60,7 @@ pub fn service(files: &[(&str, &str)]) -> Result<()> {
     up.with_context(|| tail(nodes[1].log(), 30))
 }
 
-/// Metadata of two disks that were up to date when DRBD ended.
+/// Imports the metadata of two disks that were up to date when DRBD stopped.
 pub fn replica() -> Result<()> {
     let (star, dir) = (Star::make(2)?, tempfile::tempdir()?);
     for host in HOSTS {

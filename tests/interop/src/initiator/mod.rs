@@ -1,9 +1,8 @@
-//! Our initiator against targets that others wrote, and against our own: stock tgtd, the LIO target of a stock kernel in qemu,
-//! and tgtd of this project.
+//! Tests Plinth's initiator against stock tgtd, a stock kernel's LIO target in QEMU, and Plinth's own tgtd.
 //!
-//! Each peer has one target with one thin unit, and wants mutual CHAP. `plinthd` below a root of its own logs in by the records
-//! that `iscsiadm` makes; what is judged is the block device that is attached then, its data after another login, and the
-//! words and exit codes of the commands.
+//! Each peer has one target with one thin LUN and requires mutual CHAP. `plinthd` runs under its own root and logs in using the
+//! records that `iscsiadm` creates. The tests check the attached block device, its data after another login, and the commands'
+//! output and exit codes.
 
 mod peer;
 mod round;
@@ -21,9 +20,9 @@ use peer::Peer;
 pub enum Against {
     /// Debian's tgt.
     Stock,
-    /// This project's.
+    /// Plinth's target.
     Ours,
-    /// A stock kernel's, in qemu.
+    /// A stock kernel's LIO target, in QEMU.
     Lio,
 }
 

@@ -1,4 +1,4 @@
-//! The target of a round, of any make: one target that wants mutual CHAP, with one thin unit, number 1.
+//! The peer under test, of any implementation: one target that requires mutual CHAP, with a thin LUN 1.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -17,15 +17,15 @@ pub const IQN: &str = "iqn.2026-11.org.plinth.initiator:1";
 pub const ACCOUNT: (&str, &str) = ("bob", "the-initiator-says");
 /// The target's account.
 pub const TARGET_ACCOUNT: (&str, &str) = ("carol", "the-target-answers");
-/// A guest's whole life.
+/// The maximum lifetime of a guest.
 const LIFE: Duration = Duration::from_secs(1200);
 
 /// A running target.
 pub struct Peer {
     running: Running,
-    /// The portal as this machine reaches it.
+    /// The portal's address as seen from this host.
     pub portal: String,
-    /// The portal as a discovery names it.
+    /// The portal's address as reported by discovery.
     pub named: String,
 }
 
@@ -35,7 +35,7 @@ enum Running {
 }
 
 impl Peer {
-    /// Starts it, with a unit that holds `mib` MiB and a little more.
+    /// Starts the target with a LUN slightly larger than `mib` MiB.
     pub fn start(against: Against, ours: &Programs, dir: &Path, logs: &Path, mib: u64) -> Result<Self> {
         let size_bytes = (mib + 16) << 20;
         match against {
@@ -77,7 +77,7 @@ impl Peer {
         })
     }
 
-    /// Demands that at most `mib` MiB are still allocated for the unit, where the file behind it can be seen from here.
+    /// Checks that at most `mib` MiB of the LUN are allocated, if its backing file is on this host.
     pub fn allocated_at_most(&self, mib: u64) -> Result<()> {
         if let Running::Tgt { file, .. } = &self.running {
             let allocated = std::fs::metadata(file)?.blocks() / 2048;
@@ -89,7 +89,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Ends it, and demands that it still lived.
+    /// Stops the target and checks that it was still running.
     pub fn finish(self) -> Result<()> {
         match self.running {
             Running::Lio(lio) => lio.finish(),

@@ -1,4 +1,4 @@
-//! What is done with each peer.
+//! The steps that are run against each peer.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::node::{Attached, Node};
 use crate::pattern::{self, Pattern};
 use crate::target::Programs;
 
-/// A peer, and a node beside it.
+/// A peer and the node that logs in to it.
 pub struct Round {
     peer: Option<Peer>,
     node: Node,
@@ -31,7 +31,7 @@ impl Round {
         self.peer.as_ref().context("the target has ended already")
     }
 
-    /// Its answer names the portal, and makes a node record.
+    /// Checks that discovery reports the portal and creates a node record.
     pub fn discovery(&self) -> Result<()> {
         let said = self.node.iscsiadm_ok(&["-m", "discovery", "-t", "sendtargets", "-p", &self.portal])?;
         let wanted = format!("{},1 {IQN}\n", self.peer()?.named);
@@ -54,7 +54,7 @@ impl Round {
         self.node.record(IQN, &self.portal, &values)
     }
 
-    /// 24 where the target refuses us, 19 where we refuse the target: as open-iscsi has it.
+    /// As in open-iscsi, the exit code is 24 if the target rejects the initiator, and 19 if the initiator rejects the target.
     pub fn wrong_secrets(&self) -> Result<()> {
         let wrong = "no-such-secret-here";
         for (secret, target_secret, wanted) in [(wrong, TARGET_ACCOUNT.1, 24), (ACCOUNT.1, wrong, 19)] {
@@ -95,7 +95,7 @@ impl Round {
         Ok(())
     }
 
-    /// Patterns are there after another login, and zeroes after an unmap.
+    /// Checks that patterns survive another login and read as zeroes after an unmap.
     pub fn patterns(&mut self, digest: &str) -> Result<()> {
         self.settings(ACCOUNT.1, TARGET_ACCOUNT.1, digest)?;
         self.seed += 1;
@@ -112,14 +112,14 @@ impl Round {
         discard(&disk.device, &["--length", &length])?;
         pattern::zeroes(&disk.device, self.mib).context("after the unmap")?;
         self.peer()?.allocated_at_most(1)?;
-        // Zeroes by command are zeroes on any unit, thin or not.
+        // A write-zeroes command must yield zeroes on any LUN, thin or not.
         pattern.write(&disk.device, self.mib.min(8)).context("writing again")?;
         discard(&disk.device, &["--zeroout", "--length", &(self.mib.min(8) << 20).to_string()])?;
         pattern::zeroes(&disk.device, self.mib.min(8)).context("after writing zeroes")?;
         self.logout(&disk)
     }
 
-    /// What is there already, and what is gone already, has its own exit code.
+    /// Checks that a repeated login and a repeated logout each have their own exit code.
     pub fn twice(&self) -> Result<()> {
         self.settings(ACCOUNT.1, TARGET_ACCOUNT.1, "None")?;
         let disk = self.login("None")?;
@@ -132,7 +132,7 @@ impl Round {
         Ok(())
     }
 
-    /// Ends the node, then the peer.
+    /// Stops the node, then the peer.
     pub fn finish(&mut self) -> Result<()> {
         self.node.stop()?;
         match self.peer.take() {

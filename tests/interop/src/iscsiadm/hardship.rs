@@ -1,4 +1,4 @@
-//! What a database has to stand: both tools at once, and a disk without room.
+//! Stress tests for the record database: concurrent use by both tools, and a full disk.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use testkit::command::Run;
 
 const TARGET: &str = "iqn.2020-01.com.example:hard";
-/// Keys that are changed at the same time, every other one by open-iscsi.
+/// Keys that are updated concurrently, alternately by Plinth and by open-iscsi.
 const KEYS: [&str; 12] = [
     "node.session.initial_cmdsn",
     "node.session.initial_login_retry_max",
@@ -23,7 +23,7 @@ const KEYS: [&str; 12] = [
     "node.conn[0].timeo.noop_out_timeout",
 ];
 
-/// Both tools change one record of /etc/iscsi at the same time, each another key: every change is there in the end.
+/// Both tools concurrently update different keys of one record in /etc/iscsi. No update may be lost.
 pub fn together(ours: &Path) -> Result<()> {
     let adm = |own: bool| match own {
         true => (ours, &["iscsiadm"][..]),
@@ -52,7 +52,7 @@ pub fn together(ours: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A change that finds no room is an error, and the record is what it was.
+/// An update on a full disk must fail and leave the record unchanged.
 pub fn full_disk(ours: &Path, root: &Path) -> Result<()> {
     let database = root.join("etc/iscsi");
     std::fs::create_dir_all(&database)?;

@@ -1,6 +1,6 @@
-//! iscsiadm against open-iscsi's: some hundred calls, each made by both with a record database of its own; outputs, exit codes
-//! and, after every call, the two databases are compared byte by byte. Now and then the databases change hands, so that each
-//! tool goes on with what the other wrote.
+//! Compares Plinth's iscsiadm with open-iscsi's. Both make the same few hundred calls, each with its own record database. After
+//! every call, the outputs, the exit codes and the two databases are compared byte by byte. The databases are swapped
+//! periodically, so that each tool continues with what the other wrote.
 //!
 //! ```text
 //!   stock iscsiadm ─ /etc/iscsi (a mount of DIR/stock/etc/iscsi), a mock iscsid, a /sys with a transport but no session, and for
@@ -8,8 +8,8 @@
 //!   our iscsiadm   ─ PLINTH_ROOT=DIR/ours, a mock plinthd
 //! ```
 //!
-//! An intended difference says what ours does instead, which is checked, and why, which is printed; stock's then goes on with a
-//! copy of our database.
+//! An intended difference specifies Plinth's behaviour, which is checked, and a reason, which is printed. The stock tool then
+//! continues with a copy of Plinth's database.
 
 mod hardship;
 mod played;
@@ -30,7 +30,7 @@ use crate::target::{Kind, Options, Programs, Target, our_binary};
 #[derive(Clone, Debug)]
 struct Difference {
     code: i32,
-    /// Parts of our output (both streams), each of which must be there.
+    /// Substrings that must appear in Plinth's combined output.
     says: &'static [&'static str],
     why: &'static str,
 }
@@ -40,13 +40,13 @@ struct Difference {
 struct Step {
     line: String,
     difference: Option<Difference>,
-    /// Lines stand in any order: open-iscsi takes records as the folder gives them.
+    /// Whether to ignore the order of lines, because open-iscsi reads records in directory order.
     sorted: bool,
-    /// Instead of a call: this text goes to the file `line` of both databases.
+    /// If set, the step writes this text to the file `line` in both databases instead of making a call.
     text: Option<String>,
 }
 
-/// What a call said.
+/// The exit code and output of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Said {
     code: Option<i32>,
@@ -54,9 +54,9 @@ struct Said {
     err: String,
 }
 
-/// The databases change hands after so many calls.
+/// The number of calls between swaps of the databases.
 const EXCHANGE_EVERY: usize = 20;
-/// What the round's targets are called.
+/// The names of the test's targets.
 const TARGETS: [&str; 2] = ["iqn.2020-01.com.example:disk1", "iqn.2020-01.com.example:disk2"];
 
 /// Registers the cases.
@@ -137,7 +137,7 @@ impl Stage {
         Ok(Stage { stock, ours, port, binary: our_binary()?, _plinthd: plinthd })
     }
 
-    /// What is wrong with a step, if anything.
+    /// Runs a step and returns a description of any mismatch.
     fn step(&self, step: &Step, verbose: bool) -> Result<Option<String>> {
         if let Some(text) = &step.text {
             for root in [&self.stock, &self.ours] {
@@ -176,7 +176,7 @@ impl Stage {
         })
     }
 
-    /// Each tool goes on with what the other wrote.
+    /// Swaps the databases, so that each tool continues with what the other wrote.
     fn exchange(&self) -> Result<()> {
         let (stock, ours) = (self.stock.join("etc/iscsi"), self.ours.join("etc/iscsi"));
         let spare = self.ours.join("spare");
@@ -193,7 +193,7 @@ fn sorted(text: &str) -> String {
     lines.iter().map(|l| format!("{l}\n")).collect()
 }
 
-/// Words by blanks; double quotes hold blanks together.
+/// Splits a line at whitespace, except within double quotes.
 fn words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     for (at, part) in line.split('"').enumerate() {

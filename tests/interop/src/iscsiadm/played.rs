@@ -1,5 +1,5 @@
-//! What both tools talk to, played: a login succeeds, but to a target whose name ends in `:fail-N`, where it ends with the exit
-//! code N. Nobody keeps a session.
+//! Mock daemons for both tools. A login succeeds unless the target's name ends in `:fail-N`, in which case it fails with exit
+//! code N. The mocks keep no sessions.
 
 use std::io::{Read, Write};
 use std::os::linux::net::SocketAddrExt;
@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use super::TARGETS;
 
-/// Bytes of open-iscsi 2.1.8's `iscsiadm_req` and `iscsiadm_rsp` on a 64-bit machine (usr/mgmt_ipc.h), and where they have a
-/// record's target name and a text.
+/// The sizes of open-iscsi 2.1.8's `iscsiadm_req` and `iscsiadm_rsp` on a 64-bit host (usr/mgmt_ipc.h), and the offsets of the
+/// record's target name and of the reply text.
 const REQUEST_BYTES: usize = 16104;
 const RESPONSE_BYTES: usize = 2464;
 const NAME_AT: usize = 32;
@@ -24,16 +24,16 @@ const LOGIN: i32 = 1;
 const INITIATOR_NAME: i32 = 8;
 const CONFIG_FILE: i32 = 10;
 
-/// The exit code that a login to `target` has.
+/// Returns the exit code of a login to `target`.
 fn outcome(target: &str) -> i32 {
     target.rsplit_once(":fail-").and_then(|(_, code)| code.parse().ok()).unwrap_or(0)
 }
 
-/// Makes a /sys in which there is the transport `tcp`, and no session.
+/// Creates a mock /sys with the `tcp` transport and no sessions.
 pub fn transport(sys: &Path) -> Result<()> {
     let tcp = sys.join("devices/virtual/iscsi_transport/tcp");
     std::fs::create_dir_all(&tcp)?;
-    // As a Linux 6.1 has it: CAP_RECOVERY_L0, CAP_MULTI_R2T, CAP_HDRDGST, CAP_DATADGST.
+    // As in Linux 6.1: CAP_RECOVERY_L0, CAP_MULTI_R2T, CAP_HDRDGST, CAP_DATADGST.
     std::fs::write(tcp.join("caps"), "0x39\n")?;
     std::fs::write(tcp.join("handle"), "18446744072640643168\n")?;
     for class in ["iscsi_transport", "iscsi_session", "iscsi_connection", "iscsi_host", "net"] {
@@ -45,7 +45,7 @@ pub fn transport(sys: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Plays iscsid on its abstract socket, which belongs to the network namespace.
+/// Starts a mock iscsid on its abstract socket, which is private to the network namespace.
 pub fn iscsid() -> Result<()> {
     let address = SocketAddr::from_abstract_name("ISCSIADM_ABSTRACT_NAMESPACE")?;
     let listener = UnixListener::bind_addr(&address)?;
@@ -83,7 +83,7 @@ struct Played {
     port: u16,
 }
 
-/// Plays the node daemon below `root`; a discovery finds what the target at `port` has.
+/// Starts a mock node daemon under `root`. Discovery returns the same targets as the real target on `port`.
 pub fn plinthd(root: &Path, port: u16) -> Result<Server> {
     let socket = base::Root::new(root).join(control::SOCKET);
     Ok(Server::bind(&socket, Arc::new(Played { port }))?)

@@ -1,4 +1,4 @@
-//! The script.
+//! The sequence of iscsiadm calls to compare.
 
 use super::{Difference, Step};
 
@@ -230,7 +230,7 @@ fn node_records() -> Vec<Step> {
     steps
 }
 
-/// Values that keys of node records have.
+/// Valid values for the keys of node records.
 const NODE_VALUES: &[(&str, &[&str])] = &[
     ("node.startup", &["automatic", "onboot", "manual"]),
     ("node.leading_login", &["Yes", "No"]),
@@ -332,7 +332,7 @@ fn bad_node_values() -> Vec<Step> {
         LETTERS,
     ));
     steps.push(differs(format!("-m node -T {A} -o update -n node.plinth.attach -v No"), 0, &[], OWN));
-    // What is ours does not disturb open-iscsi.
+    // Plinth's own keys must not disturb open-iscsi.
     steps.push(same("-m node"));
     steps.push(differs(format!("-m node -T {A} -p 10.0.0.1"), 0, &["node.plinth.attach = No"], OWN));
     steps.push(differs(format!("-m node -T {A} -o update -n node.plinth.attach -v Yes"), 0, &[], OWN));
@@ -402,7 +402,7 @@ fn interfaces() -> Vec<Step> {
     ]
 }
 
-/// Values that keys of interfaces have.
+/// Valid values for the keys of iface records.
 const IFACE_VALUES: &[(&str, &str)] = &[
     ("net_ifacename", "lo"),
     ("ipaddress", "10.0.0.77"),

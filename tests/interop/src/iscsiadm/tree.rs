@@ -1,4 +1,4 @@
-//! Record databases side by side.
+//! Compares and copies record databases.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::Result;
 use testkit::command::Run;
 
-/// Every path below `dir` with its kind, its mode, and its text or where it leads.
+/// Maps every path under `dir` to its type, its mode, and its text or link target.
 fn read(dir: &Path) -> Result<BTreeMap<String, String>> {
     let mut tree = BTreeMap::new();
     let mut todo = vec![dir.to_owned()];
@@ -30,7 +30,7 @@ fn read(dir: &Path) -> Result<BTreeMap<String, String>> {
     Ok(tree)
 }
 
-/// The first thing in which two databases differ.
+/// Returns the first difference between two databases.
 pub fn difference(stock: &Path, ours: &Path) -> Result<Option<String>> {
     let (stock, ours) = (read(stock)?, read(ours)?);
     let absent = "nothing".to_owned();
@@ -44,7 +44,7 @@ pub fn difference(stock: &Path, ours: &Path) -> Result<Option<String>> {
     Ok(None)
 }
 
-/// Puts a copy of what is in `from` in place of what is in `to`.
+/// Replaces the contents of `to` with a copy of the contents of `from`.
 pub fn replace(from: &Path, to: &Path) -> Result<()> {
     for entry in std::fs::read_dir(to)? {
         let path = entry?.path();

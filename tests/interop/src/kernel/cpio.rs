@@ -1,5 +1,6 @@
-//! An initramfs: a cpio archive of the "newc" kind (linux Documentation/driver-api/early-userspace/buffer-format.rst).
-//! The kernel unpacks archives that follow one another into one tree, so a job's files are a second archive.
+//! Writes an initramfs, which is a cpio archive in "newc" format (linux
+//! Documentation/driver-api/early-userspace/buffer-format.rst). The kernel unpacks concatenated archives into one tree, so a
+//! job's files go into a second archive.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -21,7 +22,7 @@ pub struct Archive<W: Write> {
 }
 
 impl<W: Write> Archive<W> {
-    /// An empty one.
+    /// Creates an empty archive.
     pub fn new(out: W) -> Self {
         Self { out, inode: 0, at: 0, made: BTreeSet::new() }
     }
@@ -50,7 +51,7 @@ impl<W: Write> Archive<W> {
         self.bytes(content)
     }
 
-    /// A folder and those above it, each once.
+    /// Adds a directory and its parents, unless they were already added.
     pub fn directory(&mut self, path: &Path) -> Result<()> {
         let path = path.strip_prefix("/").unwrap_or(path);
         if path.as_os_str().is_empty() || self.made.contains(path) {
@@ -63,12 +64,12 @@ impl<W: Write> Archive<W> {
         self.entry(text(path)?, DIRECTORY | 0o755, &[])
     }
 
-    /// A file with that content; one that is there already is left alone.
+    /// Adds a file, unless the path was already added.
     pub fn file(&mut self, path: &Path, mode: u32, content: &[u8]) -> Result<()> {
         self.leaf(path, FILE | mode, content)
     }
 
-    /// A symbolic link.
+    /// Adds a symbolic link.
     pub fn symlink(&mut self, path: &Path, to: &str) -> Result<()> {
         self.leaf(path, SYMLINK | 0o777, to.as_bytes())
     }
@@ -84,7 +85,7 @@ impl<W: Write> Archive<W> {
         self.entry(text(path)?, mode, content)
     }
 
-    /// A copy of the file at `from`, with its permissions.
+    /// Adds a copy of the file `from`, with its permissions.
     pub fn copy(&mut self, from: &Path, to: &Path) -> Result<()> {
         let metadata = std::fs::metadata(from).with_context(|| format!("cannot read {}", from.display()))?;
         if !metadata.is_file() {
@@ -97,7 +98,7 @@ impl<W: Write> Archive<W> {
     /// Ends the archive.
     pub fn finish(mut self) -> Result<W> {
         self.entry("TRAILER!!!", 0, &[])?;
-        // The next archive begins at a multiple of four; 512 is what cpio does.
+        // The next archive must start at a multiple of four bytes. cpio pads to 512.
         let padding = (512 - self.at % 512) % 512;
         self.out.write_all(&vec![0; usize::try_from(padding)?])?;
         Ok(self.out)

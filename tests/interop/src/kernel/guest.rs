@@ -1,7 +1,7 @@
-//! A guest: Debian's kernel in qemu, running one script, talked to over its serial console.
+//! A guest: Debian's kernel in QEMU, running one script and controlled through its serial console.
 //!
-//! The script says `peer-mark: TEXT` where the host is to do something, and `await WORD` where it waits for the host. The
-//! guest's 10.0.2.2 is the host's 127.0.0.1.
+//! The script prints `peer-mark: TEXT` when the host should act, and calls `await WORD` to wait for the host. The guest reaches
+//! the host's 127.0.0.1 at 10.0.2.2.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
@@ -19,30 +19,30 @@ use crate::target::tail;
 
 const LIBRARY: &str = include_str!("../../guest/lib.sh");
 
-/// How often it is looked whether the run is to end.
+/// The interval between checks for an interrupt of the test run.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// What a guest is made of, beside its image and its job.
+/// A guest's configuration, apart from its image and its job.
 #[derive(Clone, Debug)]
 pub struct Machine {
-    /// Memory, MiB.
+    /// Memory size in MiB.
     pub memory_mib: u64,
-    /// Ports of the host's 127.0.0.1, each with the guest's port that it leads to.
+    /// Port forwards, as pairs of a port on the host's 127.0.0.1 and a guest port.
     pub forwards: Vec<(u16, u16)>,
-    /// Its cable is this tap device of the calling thread's network, and leads to no port of the host.
+    /// A tap device in the calling thread's network namespace. If set, the guest uses it and no host ports are forwarded.
     pub tap: Option<String>,
-    /// Disks, as files; what the guest writes is forgotten at its end.
+    /// Disk images. The guest's writes to them are discarded when it stops.
     pub disks: Vec<PathBuf>,
-    /// Disks after these whose files have what the guest wrote, at once and also if it loses its power.
+    /// Further disk images, which receive the guest's writes immediately and keep them after a power cut.
     pub kept_disks: Vec<PathBuf>,
-    /// The job is the first process, with nothing done before it.
+    /// Whether the job runs as the init process, without any prior setup.
     pub bare: bool,
-    /// The guest is ended after that long.
+    /// The guest's maximum lifetime.
     pub life: Duration,
 }
 
 impl Machine {
-    /// The usual one.
+    /// Returns the default configuration.
     pub fn new(life: Duration) -> Self {
         Self {
             memory_mib: 640,
@@ -86,7 +86,7 @@ impl Guest {
         Self::boot_with(image, &[], dir, values, script, machine)
     }
 
-    /// [`Self::boot`] with `programs`, each under its name in the guest.
+    /// Like [`Self::boot`], but also installs each of `programs` in the guest under its given name.
     pub fn boot_with(
         image: &Image,
         programs: &[(&str, &Path)],
@@ -100,7 +100,7 @@ impl Guest {
         write_initramfs(image, &initramfs, programs, values, script)?;
         let console = dir.join("console.log");
         let mut command = Command::new("qemu-system-x86_64");
-        // Emulation everywhere: nested virtualization is offered on machines where it does not work.
+        // Always emulate, because some hosts offer nested virtualization that does not work.
         command.args([
             "-accel",
             "tcg,thread=multi",
@@ -130,11 +130,11 @@ impl Guest {
             let disk = disk.to_str().context("a disk's path must be UTF-8")?;
             command.args(["-drive", &format!("file={disk},format=raw,if=virtio,cache=unsafe,discard=unmap")]);
         }
-        // On a busy machine, the check of its timer finds none, and the kernel panics.
+        // On a busy host, the kernel's timer check fails and the kernel panics.
         let mut line =
             "console=ttyS0 quiet panic=-1 net.ifnames=0 random.trust_cpu=on no_timer_check".to_owned();
         if machine.bare {
-            // What follows the dashes are the first process's arguments.
+            // The words after the dashes are the init process's arguments.
             line.push_str(" rdinit=/sbin/bash -- /job/script");
         }
         command.args(["-append", &line]);
@@ -151,7 +151,7 @@ impl Guest {
         Ok(Self { qemu, lines, console, ends: Instant::now() + machine.life, status: None })
     }
 
-    /// The next line of the console. None at its end.
+    /// Returns the next console line, or `None` once the console has closed.
     pub(super) fn next(&mut self, until: Instant) -> Result<Option<String>> {
         let until = until.min(self.ends);
         let line = loop {
@@ -182,7 +182,7 @@ impl Guest {
         format!("the end of its console:\n{}", tail(&self.console, 25))
     }
 
-    /// Waits until the script says `peer-mark: mark`.
+    /// Waits until the script prints `peer-mark: mark`.
     pub fn mark(&mut self, mark: &str, limit: Duration) -> Result<()> {
         let until = Instant::now() + limit;
         while let Some(line) = self.next(until).with_context(|| format!("waiting for mark {mark:?}"))? {
@@ -193,7 +193,7 @@ impl Guest {
         bail!("the guest ended before mark {mark:?}\n{}", self.tail())
     }
 
-    /// Tells the script `word`.
+    /// Sends `word` to the script.
     pub fn say(&mut self, word: &str) -> Result<()> {
         let input = self.qemu.0.stdin.as_mut().context("the guest has no input")?;
         writeln!(input, "{word}")?;
@@ -201,7 +201,7 @@ impl Guest {
         Ok(())
     }
 
-    /// Waits for the script's end and demands status 0.
+    /// Waits for the script to finish and checks that its status is 0.
     pub fn finish(mut self) -> Result<()> {
         let until = self.ends;
         while self.status.is_none() && self.next(until)?.is_some() {}
@@ -219,7 +219,7 @@ fn read_lines(pipe: impl Read + Send + 'static, mut log: std::fs::File, send: Se
         let mut line = Vec::new();
         while reader.read_until(b'\n', &mut line).is_ok_and(|n| n > 0) {
             line.retain(|b| *b != b'\r');
-            // The log is for people; if it cannot be written, the lines still are judged.
+            // The log is only for diagnosis, so the lines are still processed if it cannot be written.
             let _ = log.write_all(&line);
             if send.send(String::from_utf8_lossy(&line).trim_end().to_owned()).is_err() {
                 return;

@@ -1,4 +1,4 @@
-//! The kernel and the initramfs of the guest, from this machine's Debian packages, made once and kept in the user's cache.
+//! Builds the guest's kernel and initramfs from this host's Debian packages, and caches them in the user's cache directory.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -13,7 +13,8 @@ use testkit::command::{Run, find_program};
 use super::cpio::Archive;
 use crate::{cache, packages};
 
-/// Raised when images are made in another way. What is in them has its part in their name anyhow.
+/// Increment this when the way images are built changes. The lists of their contents are already hashed into the cache entry's
+/// name.
 const VERSION: u32 = 5;
 
 const PACKAGES: &[packages::Need] = &[
@@ -65,7 +66,7 @@ const PROGRAMS: &[&str] = &[
     "thin_check",
 ];
 
-/// What drbdadm and drbdsetup become for the module that a kernel has.
+/// The version-specific programs that drbdadm and drbdsetup exec for the kernel's DRBD module.
 const DRBD_84: &[&str] = &["lib/drbd/drbdadm-84", "lib/drbd/drbdsetup-84"];
 
 const MODULES: &[&str] = &[
@@ -143,7 +144,7 @@ const MODULES: &[&str] = &[
 
 const INIT: &str = include_str!("../../guest/init.sh");
 
-/// What a guest boots from.
+/// The files that a guest boots from.
 #[derive(Clone, Debug)]
 pub struct Image {
     /// The kernel.
@@ -152,7 +153,7 @@ pub struct Image {
     pub initramfs: PathBuf,
 }
 
-/// Makes the image unless it is there.
+/// Builds the image unless it is already cached.
 pub fn prepare() -> Result<Image> {
     packages::require(PACKAGES)?;
     let mut content = DefaultHasher::new();
@@ -167,7 +168,7 @@ pub fn prepare() -> Result<Image> {
     Ok(image(&dir))
 }
 
-/// Downloads and unpacks Debian's kernel; its root and version.
+/// Downloads and unpacks Debian's kernel. Returns its root directory and version.
 fn fetch_kernel(work: &Path) -> Result<(PathBuf, String)> {
     let depends = || -> Result<Option<String>> {
         let output = Run::new("apt-cache").args(["depends", "linux-image-amd64"]).output()?;
@@ -271,7 +272,7 @@ fn add_programs<W: std::io::Write>(archive: &mut Archive<W>) -> Result<()> {
         let Ok(entries) = std::fs::read_dir(plugins) else { continue };
         for file in entries.filter_map(|e| Some(e.ok()?.path())).filter(|p| p.is_file()) {
             archive.copy(&file, &file)?;
-            // The same folder under its other name, since /lib may be a link here and is none there.
+            // Also copy to the path without /usr, because /lib may be a symlink on the host but is not one in the guest.
             archive.copy(&file, Path::new(path(&file)?.trim_start_matches("/usr")))?;
             libraries.extend(libraries_of(&file)?);
         }
@@ -291,7 +292,7 @@ fn add_programs<W: std::io::Write>(archive: &mut Archive<W>) -> Result<()> {
     Ok(())
 }
 
-/// multipathd ends its threads with pthread_cancel, for which libc loads this by name.
+/// Finds libgcc_s, which libc loads at run time when multipathd calls pthread_cancel.
 fn unwinder() -> Result<PathBuf> {
     let dirs = ["/lib/x86_64-linux-gnu", "/usr/lib/x86_64-linux-gnu", "/lib64", "/usr/lib64"];
     let files = dirs.iter().map(|dir| Path::new(dir).join("libgcc_s.so.1"));
@@ -304,7 +305,7 @@ pub fn add_program<W: std::io::Write>(archive: &mut Archive<W>, program: &Path, 
     libraries_of(program)?.iter().try_for_each(|library| archive.copy(library, library))
 }
 
-/// What ldd says; a static program has none.
+/// Returns the libraries that ldd lists. A static program has none.
 fn libraries_of(program: &Path) -> Result<Vec<PathBuf>> {
     let output = Run::new("ldd").arg(program).output()?;
     let words = output.stdout.split_whitespace().filter(|w| w.starts_with('/'));
@@ -316,9 +317,9 @@ fn add_modules<W: std::io::Write>(archive: &mut Archive<W>, kernel: &Path, versi
     let mut files = BTreeSet::new();
     for module in MODULES {
         let args = ["-d", root, "-S", version, "--show-depends", module];
-        // A module that this kernel has built in, or not at all, is not listed.
+        // A module that is built in or missing from this kernel is not listed.
         let Ok(listed) = run_kmod("modprobe", &args) else { continue };
-        // This machine's options for the module may follow its path.
+        // This host's options for the module may follow its path.
         let path = |line: &str| Some(line.strip_prefix("insmod ")?.split_whitespace().next()?.to_owned());
         files.extend(listed.lines().filter_map(path));
     }

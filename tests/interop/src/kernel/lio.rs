@@ -1,4 +1,4 @@
-//! The kernel's own target (LIO) in a guest, reached by a port of the host: a peer that nobody here wrote.
+//! The kernel's LIO target in a guest, reached through a host port. It serves as an independent implementation.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -10,24 +10,24 @@ use super::guest::{Guest, Machine};
 use super::image::Image;
 use crate::target::free_port;
 
-/// Emulated, a guest needs some ten seconds to here; several times that on a busy machine.
+/// The boot timeout. An emulated guest needs about ten seconds, and several times that on a busy host.
 const BOOT: Duration = Duration::from_secs(150);
 const ISCSI_PORT: u16 = 3260;
 
-/// What its one target is.
+/// The configuration of the only target.
 #[derive(Clone, Debug)]
 pub struct Config<'a> {
     /// The target's name.
     pub iqn: &'a str,
-    /// Bytes of unit 1, which is a file that can be unmapped, in the guest's memory.
+    /// The size of LUN 1 in bytes. It is backed by a file in the guest's memory and supports unmapping.
     pub size_bytes: u64,
     /// The initiator's account.
     pub account: (&'a str, &'a str),
-    /// The target's.
+    /// The target's account, for mutual CHAP.
     pub target_account: (&'a str, &'a str),
 }
 
-/// A running one.
+/// A running LIO target.
 pub struct Lio {
     guest: Guest,
     portal: SocketAddr,
@@ -55,16 +55,16 @@ impl Lio {
         Ok(Self { guest, portal })
     }
 
-    /// Where the host reaches it. A discovery answers with the guest's own address, [`Self::NAMED`].
+    /// Returns the portal's address on the host. Discovery reports the guest's own address, [`Self::NAMED`].
     pub fn portal(&self) -> SocketAddr {
         self.portal
     }
 
-    /// The portal as the guest knows it.
+    /// The portal's address inside the guest.
     pub const NAMED: SocketAddr =
         SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(10, 0, 2, 15)), ISCSI_PORT);
 
-    /// Ends the guest, and demands that its kernel had nothing to complain of.
+    /// Stops the guest and checks that its kernel logged no errors.
     pub fn finish(mut self) -> Result<()> {
         self.guest.say("end")?;
         self.guest.finish()

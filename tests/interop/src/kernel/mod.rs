@@ -1,7 +1,7 @@
-//! A stock kernel as a peer: its initiator, its file system on our LUN, its multipath, its reservations.
+//! Tests with a stock kernel as the peer: its initiator, a file system on a Plinth LUN, multipath and reservations.
 //!
-//! [`image`] makes a kernel and an initramfs from Debian's packages, [`guest`] boots them in qemu (emulated if need be: this
-//! shows that things are right, not how fast they are), [`scenarios`] says what happens. The guest's parts are the scripts in
+//! [`image`] builds a kernel and an initramfs from Debian's packages, [`guest`] boots them in QEMU, and [`scenarios`] contains
+//! the tests. The guest is emulated, so these tests show correctness, not speed. The guest's side of each test is a script in
 //! `tests/interop/guest`.
 
 mod cpio;

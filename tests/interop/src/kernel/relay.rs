@@ -1,4 +1,4 @@
-//! A relay of TCP connections that can be cut: a path to the target that can be lost while the target lives.
+//! A TCP relay that can be cut, to simulate the loss of a path while the target keeps running.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, SocketAddrV4, TcpListener, TcpStream};
@@ -11,11 +11,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with, sockopt};
 
-/// A relay on a port of its own.
+/// A relay that listens on its own port.
 pub struct Relay {
     to: SocketAddr,
     port: u16,
-    /// Bound and never listening: the port stays ours while connections are refused.
+    /// A bound socket that never listens. It keeps the port reserved while connections are refused.
     _reserved: OwnedFd,
     open: Arc<Mutex<Vec<TcpStream>>>,
     listening: Option<Listening>,
@@ -27,7 +27,7 @@ struct Listening {
 }
 
 impl Relay {
-    /// Relays to `to`.
+    /// Starts a relay to `to`.
     pub fn start(to: SocketAddr) -> Result<Self> {
         let reserved = bound(0)?;
         let port = SocketAddrV4::try_from(rustix::net::getsockname(&reserved)?)?.port();
@@ -36,21 +36,21 @@ impl Relay {
         Ok(relay)
     }
 
-    /// Where it listens, on 127.0.0.1.
+    /// Returns the relay's port on 127.0.0.1.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Ends what is open, and refuses connections until [`Self::mend`]. None is accepted and then dropped: an iscsid whose
-    /// connection ends between its connect and its login waits for ever.
+    /// Closes all connections and refuses new ones until [`Self::mend`]. It does not accept and then drop them, because iscsid
+    /// hangs forever if a connection closes between the connect and the login.
     pub fn cut(&mut self) {
         let Some(listening) = self.listening.take() else { return };
         listening.ended.store(true, Ordering::Release);
-        // Wakes the thread that accepts, so that it sees the end.
+        // Wake the accept thread, so that it sees the flag.
         let _ = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port));
         let _ = listening.thread.join();
         for stream in self.open.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
-            // It may have ended by itself.
+            // The connection may have closed already.
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
@@ -76,10 +76,10 @@ impl Drop for Relay {
     }
 }
 
-/// A socket that is bound to a port of 127.0.0.1; 0: to a free one.
+/// Returns a socket bound to `port` on 127.0.0.1, or to a free port if `port` is 0.
 fn bound(port: u16) -> Result<OwnedFd> {
     let socket = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    // Several may be bound to the port as long as one of them listens.
+    // Several sockets may be bound to the port as long as only one of them listens.
     sockopt::set_socket_reuseaddr(&socket, true)?;
     bind(&socket, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, port))
         .with_context(|| format!("cannot bind port {port}"))?;

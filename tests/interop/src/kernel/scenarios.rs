@@ -1,4 +1,4 @@
-//! The host's part of each scenario.
+//! The host's side of each scenario.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,21 +13,21 @@ use crate::target::{Lun, Options, Programs, Target, sparse_file};
 
 const IQN: &str = "iqn.2026-11.org.plinth.kernel:1";
 const SIZE_BYTES: u64 = 1 << 30;
-/// A guest's whole life; emulated, it needs about a minute.
+/// The maximum lifetime of a guest. Under emulation, it needs about a minute.
 const LIFE: Duration = Duration::from_secs(400);
-/// Two rounds of the attacher's tests.
+/// The timeout for two passes of the attach tests.
 const ATTACH: Duration = Duration::from_secs(600);
 const STEP: Duration = Duration::from_secs(150);
 
-/// What all scenarios need.
+/// The resources shared by all scenarios.
 pub struct Round {
-    /// What guests boot from.
+    /// The image that guests boot from.
     pub image: Image,
     /// The target's programs.
     pub programs: Programs,
-    /// Where LUNs and sockets are.
+    /// The directory for LUN files and sockets.
     pub scratch: PathBuf,
-    /// Where logs are kept.
+    /// The directory for logs.
     pub logs: PathBuf,
 }
 
@@ -40,7 +40,7 @@ struct Stage {
 
 impl Drop for Stage {
     fn drop(&mut self) {
-        // For whoever reads why it failed; there may be no log yet.
+        // Save the log to help diagnose failures. It may not exist yet.
         let _ = std::fs::copy(self.target.log(), self.logs.join("tgtd.log"));
     }
 }
@@ -68,7 +68,7 @@ impl Round {
         Guest::boot(&self.image, &stage.logs, &all, script, &Machine::new(LIFE))
     }
 
-    /// A file system under load, the target killed in the middle and started again.
+    /// Kills and restarts the target while a file system on its LUN is under load.
     pub fn recovery(&self) -> Result<()> {
         let mut stage = self.stage("recovery", 1, "")?;
         let account = ["--mode", "account", "--op"];
@@ -96,7 +96,7 @@ impl Round {
         clean(&stage.file)
     }
 
-    /// Two paths of one unit; each is lost in turn while files are written.
+    /// Cuts each of a LUN's two paths in turn while files are being written.
     pub fn multipath(&self) -> Result<()> {
         let stage = self.stage("multipath", 2, "")?;
         let mut relays = [Relay::start(stage.target.portals()[0])?, Relay::start(stage.target.portals()[1])?];
@@ -117,7 +117,7 @@ impl Round {
         clean(&stage.file)
     }
 
-    /// A registration and a reservation with APTPL are there after kill -9 and a restart.
+    /// Checks that a registration and a reservation with APTPL survive kill -9 and a restart.
     pub fn reservations(&self) -> Result<()> {
         let mut stage = self.stage("reservations", 1, "")?;
         let port = stage.target.portals()[0].port().to_string();
@@ -131,7 +131,7 @@ impl Round {
 }
 
 impl Round {
-    /// The attacher's own tests, on a kernel that has NBD, and a FUSE that does not send requests again.
+    /// Runs the attach crate's tests on a kernel that has NBD, and whose FUSE does not resend requests.
     pub fn attach(&self) -> Result<()> {
         let tests = attach_tests()?;
         let logs = self.logs.join("attach");
@@ -140,7 +140,7 @@ impl Round {
         Guest::boot_with(&self.image, &programs, &logs, &[], script, &Machine::new(ATTACH))?.finish()
     }
 
-    /// softdog spares a healthy daemon and one that has ended cleanly, and resets the guest when the daemon is frozen.
+    /// Checks that softdog resets the guest if the daemon is frozen, but not if it is healthy or has exited cleanly.
     pub fn watchdog(&self) -> Result<()> {
         let (plinth, logs) = (crate::target::our_binary()?, self.logs.join("watchdog"));
         let machine = Machine { memory_mib: 1024, ..Machine::new(ATTACH) };
@@ -157,7 +157,7 @@ impl Round {
     }
 }
 
-/// Where cargo has built them.
+/// Builds the attach crate's tests and returns the executable's path.
 fn attach_tests() -> Result<PathBuf> {
     let words = ["test", "--no-run", "--workspace", "--test", "attach", "--message-format", "json"];
     let built = Run::new("cargo").args(words).limit(Duration::from_secs(900)).success()?;
@@ -168,7 +168,7 @@ fn attach_tests() -> Result<PathBuf> {
     path.context("cargo did not say where the attacher's tests are")
 }
 
-/// The file behind the LUN, as our own e2fsck sees it.
+/// Checks the LUN's backing file with the host's e2fsck.
 fn clean(file: &Path) -> Result<()> {
     let check = Run::new("e2fsck").args(["-f", "-n"]).arg(file).limit(Duration::from_secs(120)).output()?;
     ensure!(check.ok(), "e2fsck -fn on the host: exit code {:?}\n{}", check.code, check.text());

@@ -1,4 +1,4 @@
-//! A guest that does what it is told, one line of shell after the other, for rounds whose steps depend on each other.
+//! A guest that runs shell commands one at a time, for tests whose steps depend on each other.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -8,16 +8,17 @@ use anyhow::{Context, Result, bail, ensure};
 use super::guest::{Guest, Machine};
 use super::image::Image;
 
-/// Emulated, a guest needs some ten seconds to here; twenty times that on a busy machine.
+/// The boot timeout. An emulated guest needs about ten seconds, and twenty times that on a busy host.
 const BOOT: Duration = Duration::from_secs(400);
-/// How long a line may take.
+/// The default timeout for a command.
 const LINE: Duration = Duration::from_secs(90);
 
-/// See the module.
+/// A guest that is waiting for shell commands.
 pub struct Shell(Guest);
 
 impl Shell {
-    /// Boots a guest, runs `script` in it, and then what [`Self::run`] is given. Its console goes to `logs`.
+    /// Boots a guest and runs `script` in it. The guest then executes the commands passed to [`Self::run`]. Its console is saved
+    /// in `logs`.
     pub fn boot(
         image: &Image,
         logs: &Path,
@@ -28,7 +29,7 @@ impl Shell {
         Self::boot_with(image, &[], logs, values, script, machine)
     }
 
-    /// The same with `programs`, each under its name in the guest.
+    /// Like `boot`, but also installs each of `programs` in the guest under its given name.
     pub fn boot_with(
         image: &Image,
         programs: &[(&str, &Path)],
@@ -43,12 +44,12 @@ impl Shell {
         Ok(Self(guest))
     }
 
-    /// Runs a line; what it printed. It has to end with status 0.
+    /// Runs a command, which must exit with status 0, and returns its output.
     pub fn run(&mut self, line: &str) -> Result<String> {
         self.run_for(line, LINE)
     }
 
-    /// The same for one that may take that long.
+    /// Like `run`, but with the timeout `limit`.
     pub fn run_for(&mut self, line: &str, limit: Duration) -> Result<String> {
         ensure!(!line.contains('\n'), "one line at a time: {line:?}");
         self.0.say(line)?;
