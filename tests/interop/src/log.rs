@@ -1,4 +1,4 @@
-//! What a daemon wrote into its log, with times.
+//! Parses a daemon's log into timestamped lines.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -8,24 +8,24 @@ use anyhow::{Context, Result};
 /// A line of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
-    /// When it was written, since 1970.
+    /// The timestamp, as the time since the Unix epoch.
     pub at: Duration,
-    /// What follows the level.
+    /// The text after the log level.
     pub text: String,
 }
 
-/// Now, as lines have it.
+/// Returns the current time, in the form used by log lines.
 pub fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// All lines of a log that have a time.
+/// Reads all lines of a log that have a timestamp.
 pub fn read(path: &Path) -> Result<Vec<Line>> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     Ok(text.lines().filter_map(line).collect())
 }
 
-/// One of them: `2026-12-17T09:23:33.123456Z  INFO text`
+/// Parses a line such as `2026-12-17T09:23:33.123456Z  INFO text`.
 pub fn line(text: &str) -> Option<Line> {
     let (time, rest) = text.split_once(' ')?;
     let (_level, text) = rest.trim_start().split_once(' ')?;
@@ -39,7 +39,7 @@ fn since_1970(text: &str) -> Option<Duration> {
     let mut time = time.splitn(3, ':');
     let (hours, minutes) = (time.next()?.parse::<u64>().ok()?, time.next()?.parse::<u64>().ok()?);
     let seconds = time.next()?.parse::<f64>().ok()?;
-    // Years that begin in March have their leap day at the end.
+    // Start the year in March, so that the leap day comes last.
     let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
     let before_1970 = 719_468;
     let days =

@@ -1,7 +1,7 @@
-//! The node daemon under test: `plinthd` below a root of its own, with the commands that talk to it.
+//! The node daemon under test: `plinthd` under its own root directory, and the commands that talk to it.
 //!
-//! What it attached to the machine (loop devices on a FUSE file system, and mounts on these) is taken away when a [`Node`] is
-//! dropped, also after a failure in the middle of a case and when the daemon does not live any more.
+//! Dropping a [`Node`] removes everything that it attached to the host: loop devices on a FUSE file system, and mounts on those.
+//! This also works after a failure in the middle of a case, and if the daemon has died.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -13,33 +13,33 @@ use testkit::wait::until;
 
 use crate::target::{Programs, tail};
 
-/// How long a command of ours may take: longer than any of its own limits.
+/// The timeout for a Plinth command, which is longer than any of the command's own timeouts.
 const COMMAND: Duration = Duration::from_secs(60);
-/// How long the daemon has to end by itself.
+/// The time that the daemon has to shut down.
 const STOP: Duration = Duration::from_secs(30);
 
 /// A disk of a session, as `iscsiadm -m session -P 3` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attached {
-    /// The target.
+    /// The target's name.
     pub iqn: String,
-    /// The session.
+    /// The session ID.
     pub sid: u32,
-    /// The unit.
+    /// The LUN.
     pub lun: u32,
     /// The block device.
     pub device: PathBuf,
-    /// `running`, `blocked` ...
+    /// The device's state, such as `running` or `blocked`.
     pub state: String,
 }
 
-/// Where a daemon runs.
+/// The environment that a daemon runs in.
 #[derive(Clone, Debug, Default)]
 pub struct Place {
-    /// The network namespace of the daemon and of its commands; none: that of the machine.
+    /// The network namespace of the daemon and its commands, or `None` for the host's.
     pub namespace: Option<String>,
-    /// A program with its arguments that changes what the daemon alone sees of the machine, and then becomes the daemon, whose
-    /// command line follows.
+    /// A wrapper command that changes the environment of the daemon only, and then execs the daemon's command line, which is
+    /// appended.
     pub around: Vec<String>,
 }
 
@@ -53,12 +53,13 @@ pub struct Node {
 }
 
 impl Node {
-    /// A daemon whose root and log are in `dir`, in a network namespace if one is named. The root's /etc is as it is found.
+    /// Starts a daemon whose root and log are in `dir`, optionally in a network namespace. Existing files in the root's /etc are
+    /// kept.
     pub fn start(programs: &Programs, dir: &Path, namespace: Option<&str>) -> Result<Self> {
         Self::start_in(programs, dir, Place { namespace: namespace.map(str::to_owned), ..Place::default() })
     }
 
-    /// The same at any place.
+    /// Like `start`, but in the environment `place`.
     pub fn start_in(programs: &Programs, dir: &Path, place: Place) -> Result<Self> {
         let root = dir.join("root");
         let iscsi = root.join("etc/iscsi");
@@ -73,22 +74,22 @@ impl Node {
         Ok(node)
     }
 
-    /// Its root.
+    /// Returns the daemon's root directory.
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// Its log.
+    /// Returns the path of the daemon's log.
     pub fn log(&self) -> &Path {
         &self.log
     }
 
-    /// Its process.
+    /// Returns the daemon's process ID.
     pub fn pid(&self) -> Result<u32> {
         Ok(self.child.as_ref().context("plinthd does not run")?.pid())
     }
 
-    /// A command of ours, or any other program, with this daemon's root and network.
+    /// Builds a command that runs a Plinth tool, or any other program, with this daemon's root and network.
     pub fn command(&self, name: &str) -> Run {
         self.command_within(&[], name)
     }
@@ -96,7 +97,7 @@ impl Node {
     fn command_within(&self, around: &[String], name: &str) -> Run {
         let ours = self.programs.dir.join(name);
         let program = if ours.exists() { ours } else { PathBuf::from(name) };
-        // Not `ip netns exec`, as with the target.
+        // Use nsenter instead of `ip netns exec`, as for the target.
         let network = self.place.namespace.iter().map(|name| format!("--net=/run/netns/{name}"));
         let entered = network.flat_map(|net| ["nsenter".to_owned(), net]);
         let mut words = entered.chain(around.iter().cloned()).map(OsString::from).chain([program.into()]);
@@ -104,14 +105,14 @@ impl Node {
         Run::new(first).args(words).env("PLINTH_ROOT", &self.root).limit(COMMAND)
     }
 
-    /// `plinth` itself.
+    /// Builds a command that runs `plinth`.
     pub fn plinth(&self, args: &[&str]) -> Result<Run> {
         let binary = crate::target::our_binary()?;
         let binary = binary.to_str().context("the binary's path must be UTF-8")?;
         Ok(self.command(binary).args(args))
     }
 
-    /// Starts the daemon, and waits until it answers.
+    /// Starts the daemon and waits until it accepts connections.
     pub fn launch(&mut self) -> Result<()> {
         let daemon = self.command_within(&self.place.around, "plinthd").arg("--foreground");
         let mut child = daemon.background(&self.log)?;
@@ -130,7 +131,7 @@ impl Node {
         self.child.as_mut().is_some_and(Guard::runs)
     }
 
-    /// kill -9.
+    /// Kills the daemon with SIGKILL.
     pub fn kill(&mut self) -> Result<()> {
         let mut child = self.child.take().context("plinthd does not run")?;
         child.0.kill()?;
@@ -138,7 +139,7 @@ impl Node {
         Ok(())
     }
 
-    /// Asks the daemon to end, and demands that it does, with status 0 and in time.
+    /// Sends SIGTERM and checks that the daemon exits in time with status 0.
     pub fn stop(&mut self) -> Result<()> {
         let mut child = self.child.take().context("plinthd does not run")?;
         terminate(&child)?;
@@ -153,21 +154,21 @@ impl Node {
         Ok(())
     }
 
-    /// Ends the daemon, and starts that of other programs in its place.
+    /// Stops the daemon and starts the one from `programs` instead.
     pub fn upgrade(&mut self, programs: &Programs) -> Result<()> {
         self.stop()?;
         self.programs = programs.clone();
         self.launch()
     }
 
-    /// `iscsiadm`, whatever it says.
+    /// Runs `iscsiadm`, which may fail.
     pub fn iscsiadm(&self, args: &[&str]) -> Result<Output> {
         let output = self.command("iscsiadm").args(args).output()?;
         ensure!(!output.timed_out, "iscsiadm {}: not done after {} s", args.join(" "), COMMAND.as_secs());
         Ok(output)
     }
 
-    /// `iscsiadm`, which has to succeed; what it prints.
+    /// Runs `iscsiadm`, which must succeed, and returns its output.
     pub fn iscsiadm_ok(&self, args: &[&str]) -> Result<String> {
         let output = self.iscsiadm(args)?;
         if !output.ok() {
@@ -182,7 +183,7 @@ impl Node {
         Ok(output.stdout)
     }
 
-    /// Makes a node record, unless a discovery made it, and sets `values` in it.
+    /// Creates a node record unless it already exists, and sets `values` in it.
     pub fn record(&self, iqn: &str, portal: &str, values: &[(&str, &str)]) -> Result<()> {
         let node = ["-m", "node", "-T", iqn, "-p", portal];
         if !self.iscsiadm(&node)?.ok() {
@@ -194,14 +195,14 @@ impl Node {
         Ok(())
     }
 
-    /// Logs in by the record, and gives what is attached then.
+    /// Logs in using the node record, and returns the target's attached disks.
     pub fn login(&self, iqn: &str, portal: &str) -> Result<Vec<Attached>> {
         let said = self.iscsiadm_ok(&["-m", "node", "-T", iqn, "-p", portal, "--login"])?;
         ensure!(said.contains("successful."), "a login without the usual words:\n{said}");
         Ok(self.attached()?.into_iter().filter(|a| a.iqn == iqn).collect())
     }
 
-    /// What is attached by the session that the daemon before this one had.
+    /// Waits until the previous daemon's session is restored, and returns its disks.
     pub fn session_again(&self, iqn: &str) -> Result<Vec<Attached>> {
         until(Duration::from_secs(30), "the session of the daemon before", || {
             let disks: Vec<Attached> = self.attached()?.into_iter().filter(|a| a.iqn == iqn).collect();
@@ -216,7 +217,7 @@ impl Node {
         Ok(())
     }
 
-    /// Everything that sessions have attached.
+    /// Returns the disks of all sessions.
     pub fn attached(&self) -> Result<Vec<Attached>> {
         let output = self.iscsiadm(&["-m", "session", "-P", "3"])?;
         // 21: there are no sessions.
@@ -224,7 +225,7 @@ impl Node {
         Ok(parse_attached(&output.stdout))
     }
 
-    /// Takes everything from the machine that this node has put there: mounts, loop devices, the processes that keep them.
+    /// Removes this node's mounts and loop devices from the host, and kills the processes that hold them.
     fn clean(&mut self) {
         let devices = self.devices();
         for (device, _) in &devices {
@@ -235,13 +236,13 @@ impl Node {
         if let Some(mut child) = self.child.take()
             && child.runs()
         {
-            // Its end is waited for below; what it does not give back is taken.
+            // Wait for the daemon to exit. Anything that it does not release is removed below.
             let ended = terminate(&child).and_then(|()| child.wait(STOP));
             if !matches!(ended, Ok((_, false))) {
                 eprintln!("plinthd did not end when asked to; its log:\n{}", tail(&self.log, 20));
             }
         }
-        // Without the process that keeps its descriptors, the kernel ends a FUSE connection, and with it all that waits.
+        // Once the process that holds its descriptors is gone, the kernel aborts a FUSE connection and all its pending requests.
         for pid in holders(&self.root) {
             quietly(Run::new("kill").args(["-9", &pid.to_string()]));
         }
@@ -256,7 +257,7 @@ impl Node {
         }
     }
 
-    /// The block devices that the daemon's records of attachments name, each with the attachment's id.
+    /// Returns the block device and ID of each of the daemon's attachment records.
     fn devices(&self) -> Vec<(PathBuf, String)> {
         let Ok(records) = std::fs::read_dir(self.root.join("run/plinth/attach")) else { return Vec::new() };
         let records = records
@@ -292,7 +293,7 @@ fn quietly(run: Run) {
     }
 }
 
-/// How often `device` is mounted.
+/// Returns the number of mounts of `device`.
 fn mounts_of(device: &Path) -> usize {
     let table = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     table.lines().filter(|line| line.split(' ').next().is_some_and(|d| Path::new(d) == device)).count()
@@ -303,7 +304,7 @@ fn is_bound(device: &Path) -> bool {
     Path::new("/sys/class/block").join(name).join("loop").exists()
 }
 
-/// The processes of ours that have `root` in their command line.
+/// Returns the attach helper processes that have `root` in their command line.
 fn holders(root: &Path) -> Vec<u32> {
     let Ok(processes) = std::fs::read_dir("/proc") else { return Vec::new() };
     let numbers = processes.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<u32>().ok());
@@ -316,7 +317,7 @@ fn holders(root: &Path) -> Vec<u32> {
     numbers.filter(ours).collect()
 }
 
-/// What `iscsiadm -m session -P 3` says of disks.
+/// Parses the disks in the output of `iscsiadm -m session -P 3`.
 fn parse_attached(text: &str) -> Vec<Attached> {
     let (mut iqn, mut sid, mut lun) = (String::new(), 0, 0);
     let mut found = Vec::new();
@@ -336,7 +337,7 @@ fn parse_attached(text: &str) -> Vec<Attached> {
     found
 }
 
-/// Waits until `device` can be used for IO that must be over within `limit`, without this process being caught in it.
+/// Returns whether `device` can be read within `limit`. A child process does the read, so that this process cannot block on it.
 pub fn readable(device: &Path, limit: Duration) -> Result<bool> {
     let began = Instant::now();
     let output = Run::new("dd")

@@ -1,5 +1,5 @@
-//! Debian packages that a round needs: looked for by the programs that they bring, installed when we are root, and otherwise
-//! named in the error. Nothing is skipped because a tool is missing.
+//! The Debian packages that tests need. Each is detected by a program that it provides. A missing package is installed if the
+//! tests run as root, and named in an error otherwise. No test is skipped because a tool is missing.
 
 use std::ffi::OsString;
 use std::fs::{File, TryLockError};
@@ -13,13 +13,13 @@ use testkit::wait::until;
 
 use crate::cache;
 
-/// apt's own folder: whoever of the tests' processes holds its lock installs, and the others wait.
+/// apt's state directory. The test process that holds its lock may install packages while the others wait.
 const APT: &str = "/var/lib/apt";
 
-/// For how long somebody else's apt may be at work.
+/// How long to wait for another apt process.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A package, and what shows that it is there: a program's name, or a path that begins with `/`.
+/// A package name, and the program name or absolute path that shows that it is installed.
 pub type Need<'a> = (&'a str, &'a str);
 
 fn present(shown_by: &str) -> bool {
@@ -62,7 +62,7 @@ fn is_being_installed(needs: &[Need<'_>]) -> Result<bool> {
     Ok(!matches!(states.code, Some(0 | 1)) || !states.stdout.lines().all(is_final))
 }
 
-/// Makes sure that everything in `needs` is there.
+/// Ensures that all of `needs` are installed.
 pub fn require(needs: &[Need<'_>]) -> Result<()> {
     if needs.is_empty()
         || (needs.iter().all(|(_, shown_by)| present(shown_by)) && !is_being_installed(needs)?)
@@ -91,11 +91,14 @@ pub fn require(needs: &[Need<'_>]) -> Result<()> {
     }
 }
 
-/// The folder, in the user's cache, into which packages are unpacked that would start daemons if they were installed; with the libraries
-/// that the machine lacks. It has the name of the first, and is made anew unless it `works`: a library that the machine had then may be gone.
+/// Unpacks packages into the user's cache directory, with any libraries that the host lacks, and returns the directory. Use this
+/// for packages that would start daemons if they were installed.
+///
+/// The directory is named after the first package. It is rebuilt unless `works` returns true, because a library that the host had
+/// earlier may have been removed.
 pub fn unpacked(names: &[&str], works: impl Fn(&Path) -> Result<bool>) -> Result<PathBuf> {
     cache::entry(names.first().context("no package is named")?, works, |work, root| {
-        // Which libraries the machine lacks is not known while another process installs packages.
+        // The set of missing libraries is unreliable while another process is installing packages.
         let lock = lock_apt()?;
         if download(names, work).is_err() {
             update_locked()?;
@@ -109,7 +112,7 @@ pub fn unpacked(names: &[&str], works: impl Fn(&Path) -> Result<bool>) -> Result
     })
 }
 
-/// `LD_LIBRARY_PATH` for what was [`unpacked`].
+/// Returns the `LD_LIBRARY_PATH` for a directory from [`unpacked`].
 pub fn libraries(root: &Path) -> Result<OsString> {
     let folders = ["usr/lib", "lib"].map(|lib| root.join(lib));
     let of_machine = folders.clone().map(|lib| lib.join(format!("{}-linux-gnu", std::env::consts::ARCH)));
@@ -149,13 +152,13 @@ fn update_locked() -> Result<()> {
     })
 }
 
-/// Installs `names`. The qemu packages insist on one another's exact version, and a release and its security archive may
-/// offer two: when a plain install finds no way, all of them are asked for in the version that the newest qemu-utils has.
+/// Installs `names`. The QEMU packages require exactly matching versions, and a release and its security archive may offer
+/// different ones. If a plain install fails, all are requested in the version of the newest qemu-utils.
 fn install(names: &[&str]) -> Result<()> {
     eprintln!("installing: {}", names.join(" "));
     update_locked()?;
     let options = ["install", "-y", "-qq", "--no-install-recommends", "--allow-downgrades"];
-    // Without this, apt may take a package away that another need has installed.
+    // Without `--no-remove`, apt may remove a package that another test has installed.
     let plain = apt(&[&options[..], &["--no-remove"], names].concat()).output()?;
     if plain.ok() {
         return Ok(());
@@ -168,8 +171,8 @@ fn install(names: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// `names` with every qemu package in the version of the first qemu-utils that the archive offers, and the common packages
-/// that must follow.
+/// Returns `names` with every QEMU package pinned to the version of the first qemu-utils that the archive offers. Installed QEMU
+/// packages that must match are added.
 fn same_release(names: &[&str]) -> Result<Vec<String>> {
     let offered = Run::new("apt-cache").args(["madison", "qemu-utils"]).success()?.stdout;
     let version = offered.lines().next().and_then(|line| line.split('|').nth(1)).map(str::trim);

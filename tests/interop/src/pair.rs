@@ -1,4 +1,4 @@
-//! The target that survives: two nodes and a third machine as `plinth ha init` makes them, and a machine with our initiator.
+//! A highly available target: two nodes and a third host as set up by `plinth ha init`, and a host with Plinth's initiator.
 
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
@@ -16,24 +16,24 @@ use crate::node::Node;
 use crate::star::{Host, Star};
 use crate::target::{Programs, our_binary, tail};
 
-/// The machine that says who goes on.
+/// The third host, which decides which node survives.
 pub const THIRD: Host = Host(3);
-/// The machine with the initiator.
+/// The host with the initiator.
 pub const INITIATOR: Host = Host(4);
 /// The addresses that the service may have.
 pub const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 79, 0, 50), Ipv4Addr::new(10, 79, 0, 51)];
-/// Its target.
+/// The name of the service's target.
 pub const IQN: &str = "iqn.2026-01.dev.plinth:san.10.79.0.50";
-/// How long anything may take that has to happen.
+/// The timeout for every expected event.
 pub const PATIENCE: Duration = Duration::from_secs(90);
 
-/// All of it. Dropped, its daemons end.
+/// The whole setup. Its daemons are stopped on drop.
 pub struct Pair<'a> {
-    /// The daemon of [`INITIATOR`]. It ends first, while its target is still there.
+    /// The daemon of [`INITIATOR`]. It is dropped first, while its target is still running.
     pub initiator: Node,
-    /// Those of the machines 1 and 2.
+    /// The daemons of hosts 1 and 2.
     nodes: [Node; 2],
-    /// That of [`THIRD`].
+    /// The daemon of [`THIRD`].
     pub third: Node,
     star: &'a Star,
     dir: PathBuf,
@@ -41,7 +41,7 @@ pub struct Pair<'a> {
 }
 
 impl<'a> Pair<'a> {
-    /// Starts four daemons that know nothing of each other, with their files in `dir`. `disks` are the nodes'.
+    /// Starts four unconfigured daemons with their files in `dir`. `disks` are the two nodes' disks.
     pub fn start(star: &'a Star, programs: &Programs, dir: &Path, disks: [PathBuf; 2]) -> Result<Self> {
         star.lose(&[])?;
         let start = |host: Host| {
@@ -50,7 +50,7 @@ impl<'a> Pair<'a> {
         };
         let (nodes, third, initiator) =
             ([start(Host(1))?, start(Host(2))?], start(THIRD)?, start(INITIATOR)?);
-        // In ssh's place: `HOST plinth ...`, where the last number of an address is the machine.
+        // A replacement for ssh that takes `HOST plinth ...`. The last number of the address selects the host.
         let namespaces = [Host(1), Host(2), THIRD, INITIATOR]
             .map(|host| format!("{}) net={};;", host.0, star.namespace(host)));
         let script = format!(
@@ -64,17 +64,17 @@ impl<'a> Pair<'a> {
         Ok(Pair { initiator, nodes, third, star, dir: dir.to_owned(), disks })
     }
 
-    /// Node 1 or 2.
+    /// Returns node 1 or 2.
     pub fn node(&self, id: u8) -> &Node {
         &self.nodes[usize::from(id) - 1]
     }
 
-    /// The same.
+    /// Returns node 1 or 2, mutably.
     pub fn node_mut(&mut self, id: u8) -> &mut Node {
         &mut self.nodes[usize::from(id) - 1]
     }
 
-    /// `plinth ha init` on node `id`, with the first address and `more` options, whatever it says.
+    /// Runs `plinth ha init` on node `id` with the first address and the options `more`. The command may fail.
     pub fn init(&self, id: u8, more: &str) -> Result<Output> {
         let disk = |id: u8| self.disks[usize::from(id) - 1].display();
         let line = format!(
@@ -88,19 +88,19 @@ impl<'a> Pair<'a> {
         self.node(id).plinth(&line.split_whitespace().collect::<Vec<_>>())?.limit(PATIENCE * 2).output()
     }
 
-    /// The same, which has to succeed; what it prints.
+    /// Like `init`, but the command must succeed. Returns its output.
     pub fn made(&self, id: u8, more: &str) -> Result<String> {
         let said = self.init(id, more)?;
         ensure!(said.ok(), "plinth ha init: {:?}\n{}\n{}", said.code, said.text(), self.logs());
         Ok(said.stdout)
     }
 
-    /// The end of both nodes' logs.
+    /// Returns the tail of both nodes' logs.
     pub fn logs(&self) -> String {
         [1, 2].map(|id| format!("the log of node {id}:\n{}", tail(self.node(id).log(), 40))).join("\n")
     }
 
-    /// Logs the initiator in at all portals that a discovery names; gives their number, and the block device.
+    /// Logs the initiator in to all discovered portals. Returns their number and the block device.
     pub fn log_in(&self) -> Result<(usize, PathBuf)> {
         let found =
             self.initiator.iscsiadm_ok(&["-m", "discovery", "-t", "st", "-p", &ADDRESSES[0].to_string()])?;
@@ -111,12 +111,12 @@ impl<'a> Pair<'a> {
         Ok((found.lines().count(), first.device.clone()))
     }
 
-    /// What the daemon of node `id` answers.
+    /// Sends a control request to the daemon of node `id`.
     pub fn ask(&self, id: u8, op: &str, body: &Value) -> Result<Value, control::CallError> {
         tool::ask(&Root::new(self.node(id).root()), op, body, PATIENCE)
     }
 
-    /// Where all of the service runs, as node `id` sees it once nothing is under way and `online` nodes are there.
+    /// Returns the node that runs the service according to node `id`, if the cluster has settled with `online` nodes.
     fn owner_by(&self, id: u8, online: usize) -> Option<u8> {
         let status = self.ask(id, "services.status", &json!({})).ok()?;
         let nodes = status["nodes"].as_array()?.iter().filter(|node| node["state"] == "online");
@@ -125,7 +125,7 @@ impl<'a> Pair<'a> {
         service["owners"][0].as_str()?.rsplit('.').next()?.parse().ok().filter(|_| is_well)
     }
 
-    /// Waits until node `id` alone has the service.
+    /// Waits until node `id` is the only node online and runs the service.
     pub fn takes_over(&self, id: u8) -> Result<()> {
         let has = until(PATIENCE, "the other node has the service", || {
             Ok(self.owner_by(id, 1).filter(|owner| *owner == id))
@@ -133,7 +133,7 @@ impl<'a> Pair<'a> {
         has.map(drop).with_context(|| self.logs())
     }
 
-    /// Waits until both nodes have the same data and either could have the service; gives the one that has it.
+    /// Waits until both nodes are in sync and able to run the service. Returns the node that runs it.
     pub fn well(&self) -> Result<u8> {
         let is_fit = |id: u8| {
             let score =
@@ -152,7 +152,7 @@ impl<'a> Pair<'a> {
         owner.with_context(|| format!("{:?}\n{}", self.ask(1, "services.status", &json!({})), self.logs()))
     }
 
-    /// Moves the service, with the role of its disk, to node `id`.
+    /// Moves the service and its disk's primary role to node `id`.
     pub fn move_to(&self, id: u8) -> Result<()> {
         let wish = json!({ "move": { "service": "san-disk-clone", "node": Host(id).address().to_string() } });
         self.ask(id, "services.wish", &wish).with_context(|| self.logs())?;
@@ -160,13 +160,13 @@ impl<'a> Pair<'a> {
         Ok(())
     }
 
-    /// Nothing more comes from node `id`, not even a reset.
+    /// Simulates a power loss: node `id` sends nothing more, not even a TCP reset.
     pub fn power_off(&mut self, id: u8) -> Result<()> {
         self.star.cable(Host(id), false)?;
         self.node_mut(id).kill()
     }
 
-    /// It starts as after a boot.
+    /// Restarts node `id` as after a boot.
     pub fn power_on(&mut self, id: u8) -> Result<()> {
         let namespace = self.star.namespace(Host(id));
         for address in ADDRESSES {

@@ -1,5 +1,5 @@
-//! Sequences of changes that both make of the same group: what one refuses the other refuses, and extents are at the same places after
-//! each of them. Now and then it is our change that is written, and lvm2 goes on from there.
+//! Applies the same random changes to a volume group with lvm2 and with Plinth. Both must reject the same changes and allocate
+//! the same extents. Sometimes Plinth's change is committed instead, and lvm2 continues from it.
 
 use std::fmt::Write;
 
@@ -20,7 +20,7 @@ use super::kinds::new_pvs;
 use super::rig::Rig;
 use crate::round::Round;
 
-/// In MiB: extents are few, so that all kinds of holes come up.
+/// Device sizes in MiB. They have few extents, so that all kinds of fragmentation occur.
 const SIZES: [u64; 4] = [24, 40, 24, 17];
 
 /// Registers the cases.
@@ -30,7 +30,7 @@ pub fn register<'a>(round: &mut Round<'_, 'a>, args: &'a Args) {
     }
 }
 
-/// A command line of lvm2, and the same with ours.
+/// An lvm2 command line, and the result of the same change in Plinth.
 struct Step {
     line: String,
     change: Change,
@@ -40,7 +40,7 @@ fn pick<'a, T>(random: &mut SeededRandom, all: &'a [T]) -> Option<&'a T> {
     if all.is_empty() { None } else { all.get(random.below(all.len() as u64) as usize) }
 }
 
-/// Arguments that name PVs, sometimes with ranges, and sometimes none.
+/// Returns random PV arguments, sometimes with extent ranges and sometimes none.
 fn some_pvs(random: &mut SeededRandom, group: &VolumeGroup) -> Vec<String> {
     if random.below(3) > 0 {
         return Vec::new();
@@ -133,7 +133,7 @@ fn of_pvs(random: &mut SeededRandom, vg: &VolumeGroup) -> Step {
     let device = pick(random, &vg.pvs).map(|pv| pv.device.clone()).unwrap_or_default();
     match random.below(5) {
         4 => {
-            // No device is smaller.
+            // Stay within the size of the smallest device.
             let mib = 5 + random.below(13);
             let size = mib * 2048;
             let line = format!("pvresize -y --setphysicalvolumesize {mib}m {device}");
@@ -155,14 +155,14 @@ fn of_pvs(random: &mut SeededRandom, vg: &VolumeGroup) -> Step {
     }
 }
 
-/// Ours with what is random, and with the times of theirs.
+/// Copies the random UUIDs and the creation times from lvm2's group into Plinth's, so that the two can be compared.
 fn alike(mut ours: VolumeGroup, theirs: &VolumeGroup) -> VolumeGroup {
     for lv in &mut ours.lvs {
         if let Some(LogicalVolume { uuid, created, .. }) = theirs.lv(&lv.name) {
             (lv.uuid, lv.created) = (*uuid, created.clone());
         }
     }
-    // pvresize of lvm2 takes the sectors before the extents off the size of the device.
+    // lvm2's pvresize subtracts the sectors before the first extent from the device size.
     for (ours, theirs) in ours.pvs.iter_mut().zip(&theirs.pvs) {
         if ours.dev_size == theirs.dev_size + ours.pe_start {
             ours.dev_size = theirs.dev_size;
@@ -175,7 +175,7 @@ fn alike(mut ours: VolumeGroup, theirs: &VolumeGroup) -> VolumeGroup {
 
 fn sequence(seed: u64, changes: usize) -> Result<()> {
     let rig = Rig::new(&SIZES)?;
-    // Texts go round in their rings soon.
+    // A small metadata area, so that the ring buffer soon wraps around.
     let plan = Plan { metadata_bytes: 60 << 10, alignment: 64 << 10, ..Plan::default() };
     let mut random = SeededRandom::new(seed);
     let pvs = new_pvs(&rig, &mut random, &plan)?;
@@ -200,7 +200,7 @@ fn sequence(seed: u64, changes: usize) -> Result<()> {
         match change {
             Ok(ours) if said.ok() => {
                 made += 1;
-                // Some of their commands change nothing and write it, or write twice.
+                // Ignore the seqno, because some lvm2 commands commit without a change, or commit twice.
                 let ours = VolumeGroup { seqno: theirs.seqno, ..alike(ours, &theirs) };
                 if ours != theirs {
                     let lvs =
@@ -213,7 +213,7 @@ fn sequence(seed: u64, changes: usize) -> Result<()> {
             }
             Err(refusal) if !said.ok() => {
                 let words = refusal.to_string();
-                // A name like an option never reaches the group.
+                // lvm2 rejects a name that looks like an option before it reads the group.
                 let is_same = line.ends_with(" -x") || words.lines().all(|line| said.stderr.contains(line));
                 ensure!(is_same, "{}: lvm2 says {}, we say {words}", context(), said.stderr);
                 refused += 1;
@@ -228,7 +228,7 @@ fn sequence(seed: u64, changes: usize) -> Result<()> {
     Ok(())
 }
 
-/// Where each LV is.
+/// Formats the extents of each LV.
 fn shown(group: &VolumeGroup) -> String {
     let mut text = String::new();
     for lv in &group.lvs {

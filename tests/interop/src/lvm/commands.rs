@@ -1,5 +1,5 @@
-//! The same command lines for lvm2 and for ours, each on devices of its own: exit codes, both outputs and what is left on the devices are
-//! the same.
+//! Runs the same command lines with lvm2 and with Plinth, each on its own devices. The exit codes, both output streams and the
+//! resulting metadata must match.
 
 use std::path::Path;
 
@@ -14,9 +14,9 @@ use super::rig::Rig;
 use crate::round::Round;
 use crate::target::our_binary;
 
-/// In MiB.
+/// Device sizes in MiB.
 const SIZES: [u64; 4] = [64; 4];
-/// What lvm2 says of a kernel without device-mapper, whatever it is asked.
+/// Messages that lvm2 prints for any command if the kernel has no device-mapper.
 const OF_KERNEL: [&str; 5] = [
     "/dev/mapper/control",
     "Failure to communicate",
@@ -24,7 +24,7 @@ const OF_KERNEL: [&str; 5] = [
     "Incompatible libdevmapper",
     "Failed to check for active volumes",
 ];
-/// What is compared after each change.
+/// The report that is compared after each change.
 pub const LEFT: &str = "pvs --segments -o pv_name,pv_attr,pv_size,pv_tags,pe_start,vg_name,vg_attr,vg_tags,max_lv,max_pv,vg_extent_size,\
                     vg_autoactivation,lv_count,pvseg_start,pvseg_size,lv_name,lv_attr,lv_tags,lv_read_ahead,lv_minor";
 
@@ -38,13 +38,13 @@ pub fn register(round: &mut Round<'_, '_>) {
     round.add("reports_for_programs_match_lvm2", || reports(PROGRAMS));
 }
 
-/// Ours, with the settings of a rig.
+/// Runs a Plinth command with the rig's settings.
 pub fn ours(rig: &Rig, binary: &Path, words: &[String]) -> Result<Output> {
     let run = Run::new(binary).args(words).env("LVM_SYSTEM_DIR", rig.dir()).env("PLINTH_ROOT", rig.dir());
     run.env("TZ", "UTC").output()
 }
 
-/// The words of a line as a shell has them, with the devices of a rig.
+/// Splits a line into words as a shell does, and substitutes the rig's device paths.
 pub fn words(rig: &Rig, line: &str) -> Vec<String> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     for letter in line.chars() {
@@ -66,10 +66,10 @@ pub fn words(rig: &Rig, line: &str) -> Vec<String> {
     words.into_iter().map(with_device).collect()
 }
 
-/// Without what differs from device to device and from call to call.
+/// Normalises output by removing what varies between devices and between calls.
 fn plain(rig: &Rig, text: &str) -> String {
     let mut text = text.replace(&*rig.dir().to_string_lossy(), "DIR");
-    // The longer names first: loop1 begins loop12.
+    // Replace longer names first, because loop1 is a prefix of loop12.
     let mut devices: Vec<(usize, &str)> =
         rig.devices.iter().enumerate().map(|(at, device)| (at, device.path.as_str())).collect();
     devices.sort_by_key(|(_, path)| std::cmp::Reverse(path.len()));
@@ -87,21 +87,21 @@ fn plain(rig: &Rig, text: &str) -> String {
 
 fn said(rig: &Rig, output: &Output) -> (Option<i32>, String, String) {
     let errors = plain(rig, &output.stderr);
-    // When that is said depends on when lvm2 lets go of a group.
+    // Move this warning to the end, because its position depends on when lvm2 releases a group.
     let (last, mut errors): (Vec<&str>, Vec<&str>) =
         errors.lines().partition(|line| line.contains("NOT backed up"));
     errors.extend(last);
     (output.code, plain(rig, &output.stdout), errors.join("\n"))
 }
 
-/// The words of a line, without a look at what is active.
+/// Splits a line into words and adds `--driverloaded n`, so that the command ignores which volumes are active.
 fn without_kernel(rig: &Rig, line: &str) -> Vec<String> {
     let mut words = words(rig, line);
     words.splice(1..1, ["--driverloaded".to_owned(), "n".to_owned()]);
     words
 }
 
-/// Both do what the lines say.
+/// Runs commands that change metadata with both tools, and compares the results.
 fn changes(lines: &str) -> Result<()> {
     let binary = our_binary()?;
     let (theirs, own) = (Rig::new(&SIZES)?, Rig::new(&SIZES)?);
@@ -110,7 +110,7 @@ fn changes(lines: &str) -> Result<()> {
         let lvm2 = said(&theirs, &theirs.run(&words(&theirs, line))?);
         let plinth = said(&own, &ours(&own, &binary, &without_kernel(&own, line))?);
         ensure!(lvm2 == plinth, "{line}:\nlvm2 {lvm2:#?}\nours {plinth:#?}");
-        // lvm2 reads ours, too.
+        // Use lvm2 to read the devices of both.
         let left = [&theirs, &own].map(|rig| Ok::<_, anyhow::Error>(said(rig, &rig.run(&words(rig, LEFT))?)));
         let [lvm2, plinth] = left;
         let (lvm2, plinth) = (lvm2?, plinth?);
@@ -121,7 +121,7 @@ fn changes(lines: &str) -> Result<()> {
     Ok(())
 }
 
-/// Both read the same devices.
+/// Runs report commands with both tools on the same devices.
 fn reports(lines: &str) -> Result<()> {
     let binary = our_binary()?;
     let rig = Rig::new(&[301, 301, 64])?;
@@ -132,7 +132,7 @@ fn reports(lines: &str) -> Result<()> {
     for line in lines.lines().filter(|line| !line.is_empty()) {
         let lvm2 = rig.run(&words(&rig, line))?;
         let plinth = ours(&rig, &binary, &without_kernel(&rig, line))?;
-        // Columns and all.
+        // Compare exactly, including the column widths.
         let kept = |output: &Output| {
             let is_kernel = |line: &&str| !OF_KERNEL.iter().any(|words| line.contains(words));
             (

@@ -1,4 +1,5 @@
-//! The power goes at every write of every command that writes: lvm2 finds the same groups as we do, and goes on from there.
+//! Simulates a power cut at every write of every command that writes. lvm2 must find the same groups as Plinth, and be able to
+//! continue with them.
 
 use anyhow::{Context, Result, ensure};
 use base::random::SeededRandom;
@@ -20,15 +21,15 @@ pub fn register(round: &mut Round<'_, '_>) {
     round.add("lvm2_recovers_from_a_power_cut_at_any_write", all);
 }
 
-/// Devices that get what a cut left.
+/// The devices that receive the state after a power cut.
 struct Found {
     twin: Twin,
-    /// What is on them.
+    /// The devices' current contents.
     images: Vec<Image>,
 }
 
 impl Found {
-    /// Writes what differs.
+    /// Updates the devices to contain `images`.
     fn put(&mut self, images: &[Image]) -> Result<()> {
         const NOTHING: [u8; SECTOR as usize] = [0; SECTOR as usize];
         for ((device, old), new) in self.twin.rig.devices.iter().zip(&self.images).zip(images) {
@@ -44,9 +45,10 @@ impl Found {
         Ok(())
     }
 
-    /// What lvm2 finds, and whether it can change it.
+    /// Checks that lvm2 finds the same groups and can change them.
     fn go_on(&mut self, old: &[VolumeGroup], survey: &Survey) -> Result<()> {
-        // While only some of the PVs have a group's new name, lvm2 takes it for two groups with one UUID. Its own vgrename leaves the same.
+        // While only some PVs have a group's new name, lvm2 sees two groups with the same UUID. Its own vgrename can leave the
+        // same state.
         let has_two_names = |found: &&Group| {
             old.iter().any(|old| old.uuid == found.group.uuid && old.name != found.group.name)
                 && found.findings.iter().any(|finding| matches!(finding.what, Fault::Stale { .. }))
@@ -70,7 +72,7 @@ impl Found {
             if group.flags.has(&Flags::EXPORTED) {
                 self.does(&format!("vgimport {name}"))?;
             }
-            // Without device-mapper it ends no move.
+            // lvm2 cannot finish a pvmove without device-mapper.
             if group.lvs.iter().any(|lv| lv.name == "pvmove0") {
                 return Ok(());
             }
@@ -81,7 +83,7 @@ impl Found {
             let said = self.twin.lvm2(line)?;
             ensure!(said.ok() && said.trouble.is_empty(), "then {line} says {}", said.trouble.join("\n"));
         }
-        // What it wrote is not among what was put there.
+        // Clear the devices, because `images` does not include lvm2's writes.
         self.twin.clear()?;
         self.images = vec![Image::default(); DISKS];
         Ok(())
@@ -111,7 +113,7 @@ fn all() -> Result<()> {
         let old = groups(&machine.look(&disks));
         let mut fault = None;
         power_cuts(&disks, &ran.events, &mut random, |number, left, images| {
-            // In turns: what lvm2 does with them takes time.
+            // Alternate between the two kinds of cut, because the lvm2 checks are slow.
             let is_chosen = match left {
                 Left::Everything => number % 2 == 0,
                 Left::Last => number % 2 == 1,

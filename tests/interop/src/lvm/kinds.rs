@@ -1,4 +1,4 @@
-//! One group with LVs of every kind.
+//! Tests with a volume group that contains LVs of every type.
 
 use anyhow::{Context, Result, ensure};
 use base::random::SeededRandom;
@@ -33,7 +33,7 @@ pub fn register(round: &mut Round<'_, '_>) {
     round.add("group_with_2000_volumes", many);
 }
 
-/// PVs that we make on all devices of a rig.
+/// Creates PVs with Plinth on all of a rig's devices.
 pub fn new_pvs(rig: &Rig, random: &mut SeededRandom, plan: &Plan) -> Result<Vec<NewPv>> {
     let new = |(number, device): (usize, &super::rig::Device)| {
         Ok(NewPv::of(&rig.make_pv(number, Uuid::random(random), plan)?, &device.path))
@@ -41,7 +41,7 @@ pub fn new_pvs(rig: &Rig, random: &mut SeededRandom, plan: &Plan) -> Result<Vec<
     rig.devices.iter().enumerate().map(new).collect()
 }
 
-/// Both divide a device in the same way.
+/// Checks that both tools lay out a PV in the same way.
 fn pvcreate() -> Result<()> {
     let rig = Rig::new(&[301])?;
     let device = &rig.devices[0];
@@ -115,7 +115,7 @@ fn every_kind(group: &VolumeGroup, occasion: &mut Occasion<'_>) -> Result<Volume
     Ok(create_thin(&next, &again, occasion)?)
 }
 
-/// A group with LVs of every kind, made at once.
+/// Builds a group with LVs of every type, in memory.
 pub fn every_group(name: &str, pvs: &[NewPv]) -> Result<VolumeGroup> {
     let mut random = SeededRandom::new(1);
     let mut occasion = Occasion::new(&mut random, 1_800_000_000, "node1");
@@ -148,11 +148,11 @@ fn ours() -> Result<()> {
         };
         format!("{}:{kind}:{}", lv.name, u64::from(lv.extents()) * 2048)
     };
-    // The LV that names a snapshot is never listed.
+    // The internal LV that represents a snapshot is never listed.
     let mut expected: Vec<String> = full.lvs.iter().filter(|lv| lv.name != "snapshot0").map(line).collect();
     expected.sort();
     ensure!(listed == expected, "lvs has {listed:#?}, expected {expected:#?}");
-    // lvm2 changes it, and we go on from there.
+    // lvm2 changes the group, and Plinth continues from there.
     rig.quiet("lvcreate -an -Zn -Wn -y -n theirs -L 3m vgx")?;
     rig.quiet("lvextend -L +2m vgx/lin")?;
     let theirs = rig.group()?.group;
@@ -164,7 +164,7 @@ fn ours() -> Result<()> {
     Ok(())
 }
 
-/// `lvs`, `vgs` and `pvs` show the letters that we would.
+/// Checks that `lvs`, `vgs` and `pvs` show the same attribute letters as Plinth.
 fn same_letters(rig: &Rig, group: &VolumeGroup) -> Result<()> {
     let letters = Attributes::of(group);
     let listed = rig.quiet(&format!("lvs --noheadings -a -o lv_name,lv_attr {}", group.name))?;
@@ -182,7 +182,7 @@ fn same_letters(rig: &Rig, group: &VolumeGroup) -> Result<()> {
     Ok(())
 }
 
-/// The file that `vgcfgbackup` writes is read, and comes out as the same bytes.
+/// Checks that Plinth parses the file that `vgcfgbackup` writes, and prints it identically.
 fn same_backup(rig: &Rig, group: &VolumeGroup) -> Result<()> {
     let path = rig.path("backup");
     rig.quiet(&format!("vgcfgbackup -f {} {}", path.display(), group.name))?;
@@ -199,7 +199,7 @@ fn same_backup(rig: &Rig, group: &VolumeGroup) -> Result<()> {
     Ok(())
 }
 
-/// States that a crash may leave.
+/// Tests the intermediate states that a crash may leave.
 fn under_way() -> Result<()> {
     let rig = Rig::new(&[64, 64, 64])?;
     let mut random = SeededRandom::new(2);
@@ -225,7 +225,7 @@ fn under_way() -> Result<()> {
     Ok(())
 }
 
-/// Both work with them, and a text that goes round in its ring.
+/// Tests both tools with 2000 LVs, whose metadata wraps around its ring buffer.
 fn many() -> Result<()> {
     let rig = Rig::new(&[256, 256])?;
     let mut random = SeededRandom::new(3);
@@ -250,8 +250,8 @@ fn many() -> Result<()> {
     rig.check("vgx")
 }
 
-/// After each subset of the writes of each step, lvm2 takes the same text for the one that counts as we do, and a commit of either puts
-/// the rest right.
+/// Interrupts a commit after every subset of the writes of each step. lvm2 must choose the same metadata version as Plinth, and a
+/// commit by either tool must repair the other copies.
 fn cut_off() -> Result<()> {
     let rig = Rig::new(&[20, 20])?;
     let mut random = SeededRandom::new(4);
@@ -275,7 +275,7 @@ fn cut_off() -> Result<()> {
             let found = survey.groups.first().context("no group")?;
             *(if found.group == next { &mut new } else { &mut old }) += 1;
             ensure!(found.group == next || found.group == group, "neither old nor new");
-            // It may say that copies differ.
+            // lvm2 may warn that the copies differ.
             let said = rig.lvm("vgs --noheadings -o vg_seqno vgx")?;
             let seqno = found.group.seqno.to_string();
             ensure!(
@@ -297,7 +297,7 @@ fn cut_off() -> Result<()> {
     Ok(())
 }
 
-/// `vgreduce --removemissing` leaves what lies on a PV that is away, and by force takes away the same as ours.
+/// `vgreduce --removemissing` keeps the LVs on a missing PV. With `--force`, it removes the same LVs as Plinth.
 fn away() -> Result<()> {
     let mut rig = Rig::new(&[20, 20, 20, 20])?;
     let mut random = SeededRandom::new(5);
@@ -312,7 +312,7 @@ fn away() -> Result<()> {
         group = create(&group, &wish, &mut occasion)?;
     }
     rig.commit(&group)?;
-    // Its loop device goes with it.
+    // Dropping the device also detaches its loop device.
     rig.devices.remove(1);
     group.pvs[1].flags.set(&Flags::MISSING, true);
     let said = rig.lvm("vgreduce --removemissing vgx")?;
@@ -327,7 +327,7 @@ fn away() -> Result<()> {
     rig.check("vgx")
 }
 
-/// LVs come until there is no room for another one; then lvm2 still reads the group, and one of them can go.
+/// Creates LVs until the metadata area is full. lvm2 must still read the group, and removing an LV must still work.
 fn full_area() -> Result<()> {
     let rig = Rig::new(&[20])?;
     let mut random = SeededRandom::new(6);
@@ -356,7 +356,7 @@ fn full_area() -> Result<()> {
     rig.check("vgx")
 }
 
-/// Groups of clusters and of one machine: lvm2 shows whose they are, and that they can be written.
+/// Tests shared, clustered and single-host groups. lvm2 must show their owner, and show them as writable.
 fn guarded() -> Result<()> {
     let rig = Rig::new(&[20])?;
     let mut random = SeededRandom::new(7);

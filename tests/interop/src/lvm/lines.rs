@@ -1,6 +1,6 @@
-//! Command lines that lvm2 and ours are given, one after the other. P0 to P3 are devices.
+//! Command lines that are run in order with both lvm2 and Plinth. P0 to P3 are devices.
 
-/// LVs: made, changed, resized, renamed and removed, also where that is refused.
+/// Creating, changing, resizing, renaming and removing LVs, including requests that are rejected.
 pub const VOLUMES: &str = r#"
 pvcreate P0 P1
 pvcreate P0
@@ -224,7 +224,7 @@ vgchange -s 2m fixed
 pvresize P3
 "#;
 
-/// Where extents go, sizes in percent, areas and backups.
+/// Extent allocation, sizes in percent, metadata areas and backups.
 pub const PLACES: &str = r#"
 pvcreate P0 P1 P2 P3
 vgcreate vgx P0 P1 P2
@@ -273,7 +273,7 @@ vgcfgrestore vgs
 lvs vgs
 "#;
 
-/// What is said of groups with volumes of all kinds.
+/// Reports on groups with volumes of all types.
 pub const REPORTS: &str = r#"
 pvs
 vgs
@@ -428,7 +428,7 @@ pvs --noheadings -S 'vg_name=thin'
 vgdisplay -S vg_name=thin -C
 "#;
 
-/// What programs ask for: LVM-activate, Proxmox, libvirt, Ansible, Cinder, libblockdev and LINSTOR.
+/// The reports that other programs request: LVM-activate, Proxmox, libvirt, Ansible, Cinder, libblockdev and LINSTOR.
 pub const PROGRAMS: &str = r#"
 vgs --foreign vgx
 vgs -o missing_pv_count --noheadings vgx
@@ -465,7 +465,7 @@ vgs --options vg_name --noheadings --rows
 lvs -P
 "#;
 
-/// Extents at two sites.
+/// Allocation across two sites.
 pub const SITES: &str = r#"
 vgcreate vgx P0 P1 P2 P3
 pvchange --addtag a P0

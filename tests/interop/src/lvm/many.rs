@@ -1,4 +1,4 @@
-//! A group with many LVs, each made by a command of its own.
+//! Tests a group with many LVs, each created by a separate command.
 
 use anyhow::{Result, ensure};
 

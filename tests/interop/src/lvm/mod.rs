@@ -1,8 +1,8 @@
-//! Debian's lvm2 and our volume groups: each reads, checks and changes what the other one wrote, on loop devices of this run. Our
-//! commands say what lvm2's say.
+//! Tests Plinth's volume groups against Debian's lvm2 on loop devices. Each reads, checks and changes what the other wrote, and
+//! their commands must print the same output.
 //!
-//! lvm2 works without device-mapper here, so that the kernel does not matter; it then refuses to make raids, snapshots and thin volumes, and
-//! reads them all the same.
+//! lvm2 runs without device-mapper here, so that the tests do not depend on the kernel. It then refuses to create RAID, snapshot
+//! and thin volumes, but still reads them.
 
 mod changes;
 mod commands;

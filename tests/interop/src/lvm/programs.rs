@@ -1,6 +1,7 @@
-//! Programs that drive lvm2: their calls, as they make them, with volumes that are in use.
+//! Replays the exact calls of programs that drive lvm2, on active volumes.
 //!
-//! What they only ask for is compared with lvm2 in [`super::commands`]. Here lvm2 could not follow: it has no device-mapper.
+//! Their read-only queries are compared with lvm2 in [`super::commands`]. These calls cannot be, because lvm2 has no
+//! device-mapper here.
 
 use anyhow::{Context, Result, ensure};
 
@@ -9,7 +10,8 @@ use crate::node::Node;
 use crate::round::Round;
 use crate::target::{Kind, Programs};
 
-/// A call, and what its output begins with and has in it; `!` before that: it fails. P0 and P1 are devices.
+/// Pairs of a command line and strings that its output must start with or contain. A leading `!` means that the command must
+/// fail. P0 and P1 are devices.
 type Calls = &'static [(&'static str, &'static [&'static str])];
 
 /// pve-storage: src/PVE/Storage/LVMPlugin.pm
@@ -225,7 +227,7 @@ pub fn register(round: &mut Round<'_, '_>) {
     round.add("calls_of_ansible_and_linstor", || with_daemon(OTHERS));
 }
 
-/// The calls on devices of a rig, with a node daemon.
+/// Runs the calls on a rig's devices, with a node daemon.
 fn with_daemon(calls: Calls) -> Result<()> {
     let rig = Rig::new(&[64, 64])?;
     let etc = rig.dir().join("root/etc/lvm");
@@ -243,7 +245,7 @@ fn with_daemon(calls: Calls) -> Result<()> {
 }
 
 fn call(rig: &Rig, node: &Node, line: &str, expected: &[&str]) -> Result<()> {
-    // Not as a shell has them: no argument of these has a blank in it.
+    // No shell quoting is needed, because no argument contains a space.
     let with_devices = |text: &str| {
         let named = rig.devices.iter().enumerate();
         named.fold(text.to_owned(), |text, (at, device)| text.replace(&format!("P{at}"), &device.path))
@@ -254,14 +256,14 @@ fn call(rig: &Rig, node: &Node, line: &str, expected: &[&str]) -> Result<()> {
     let said = command.args(arguments).env("LC_ALL", "C").output()?;
     let is_refused = expected.first().is_some_and(|first| first.starts_with('!'));
     ensure!(said.code == Some(if is_refused { 5 } else { 0 }), "exit code {:?}: {}", said.code, said.text());
-    // lvm2 says so, too.
+    // lvm2 prints these warnings too.
     let is_usual =
         |line: &str| line.contains("not zeroed") || line.contains("TEST MODE") || line.contains("Sum of all");
     ensure!(is_refused || said.stderr.lines().all(is_usual), "it complains: {}", said.stderr);
     for (number, words) in expected.iter().enumerate() {
         let words = with_devices(words.trim_start_matches('!'));
         let text = if is_refused { &said.stderr } else { &said.stdout };
-        // What begins a line of a report begins all of it.
+        // If the first expected string is indented like a report line, it must be at the start of the output.
         let is_there = if number == 0 && words.starts_with("  ") {
             text.starts_with(&words)
         } else {

@@ -1,4 +1,4 @@
-//! Loop devices, an lvm2 that sees only these, and our way to the same disks.
+//! Test fixture: loop devices, an lvm2 that sees only those devices, and direct access to them with Plinth's code.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -17,7 +17,7 @@ use clvm_metadata::{Uuid, VolumeGroup};
 use testkit::command::{Output, Run};
 use testkit::interrupt;
 
-/// What lvm2 says of the machine, whatever it is asked.
+/// Warnings about the environment that lvm2 prints for any command.
 pub const USUAL: [&str; 5] = [
     "Activation disabled",
     "not backed up",
@@ -26,20 +26,20 @@ pub const USUAL: [&str; 5] = [
     "kernel assigns major numbers dynamically",
 ];
 
-/// See the module. Dropped, nothing of it is left.
+/// A set of loop devices with an lvm2 configuration. Everything is removed on drop.
 pub struct Rig {
     dir: tempfile::TempDir,
-    /// In the order of their sizes.
+    /// The devices, in the order of the requested sizes.
     pub devices: Vec<Device>,
 }
 
-/// A loop device, and the file below it.
+/// A loop device and its backing file.
 pub struct Device {
-    /// Of the loop device, or of a link to it.
+    /// The path of the loop device, or of a symlink to it.
     pub path: String,
     node: String,
     image: File,
-    /// Its size.
+    /// The size in bytes.
     pub bytes: u64,
 }
 
@@ -67,7 +67,7 @@ impl Device {
         Run::new("losetup").args(["--set-capacity", &self.path]).success().map(drop)
     }
 
-    /// Through the file: the device's own cache does not know what lvm2 writes past it.
+    /// Scans the backing file, because the loop device's page cache misses lvm2's direct writes.
     fn scan(&self) -> Result<Option<FoundPv>> {
         let mut scan = Scan::default();
         while let Some(wanted) = scan.wanted() {
@@ -78,12 +78,12 @@ impl Device {
         Ok(scan.finish().ok())
     }
 
-    /// The file below it.
+    /// Returns the backing file.
     pub fn image(&self) -> &File {
         &self.image
     }
 
-    /// Some bytes of the file.
+    /// Reads bytes from the backing file.
     pub fn read(&self, offset: u64, bytes: usize) -> Result<Vec<u8>> {
         let mut read = vec![0; bytes];
         self.image.read_exact_at(&mut read, offset)?;
@@ -92,14 +92,15 @@ impl Device {
 }
 
 impl Rig {
-    /// Devices of these sizes, in MiB. In memory, where the machine has it: our commands pass over a device that waits for a busy disk.
+    /// Creates devices of these sizes in MiB. They are in memory if possible, because Plinth's commands skip a device that is
+    /// blocked on a busy disk.
     pub fn new(sizes: &[u64]) -> Result<Rig> {
         let mut folder = tempfile::Builder::new();
         let folder = folder.prefix("plinth-lvm-");
         Rig::at(folder.tempdir_in("/dev/shm").or_else(|_| folder.tempdir())?, sizes)
     }
 
-    /// The same with links to them in a folder, which is all that commands look at: to go through /dev takes half of their time.
+    /// Like `new`, but commands scan only a directory of symlinks to the devices. Scanning /dev takes half of their run time.
     pub fn linked(sizes: &[u64]) -> Result<Rig> {
         let mut rig = Rig::new(sizes)?;
         let folder = rig.path("links");
@@ -113,8 +114,8 @@ impl Rig {
     }
 
     fn at(dir: tempfile::TempDir, sizes: &[u64]) -> Result<Rig> {
-        // lvm2 lists PVs by their names, of which loop10 stands before loop9, and reads them by their numbers. Names of one length have
-        // both orders the same, whatever else on the machine takes and frees loop devices meanwhile.
+        // lvm2 lists PVs by name, with loop10 before loop9, but reads them by number. Use names of equal length, so that both
+        // orders agree even if other processes allocate and free loop devices concurrently.
         let mut by_length: BTreeMap<usize, Vec<Device>> = BTreeMap::new();
         let mut devices = loop {
             let number: usize = by_length.values().map(Vec::len).sum();
@@ -134,7 +135,7 @@ impl Rig {
         Ok(rig)
     }
 
-    /// Writes lvm.conf, with settings that say where the devices are.
+    /// Writes lvm.conf. `devices` holds the settings that select the devices.
     fn configure(&self, devices: &str) -> Result<()> {
         let locks = self.path("locks");
         std::fs::create_dir_all(&locks)?;
@@ -150,12 +151,12 @@ impl Rig {
         Ok(std::fs::write(self.path("lvm.conf"), conf)?)
     }
 
-    /// Runs a command line of lvm2.
+    /// Runs an lvm2 command line.
     pub fn lvm(&self, line: &str) -> Result<Output> {
         self.run(&line.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
     }
 
-    /// The same with words that may have blanks in them.
+    /// Runs an lvm2 command whose arguments may contain spaces.
     pub fn run(&self, words: &[String]) -> Result<Output> {
         ensure!(!interrupt::asked(), "the run is to end");
         let (command, words) = words.split_first().context("an empty line")?;
@@ -164,7 +165,7 @@ impl Rig {
         run.env("LVM_SUPPRESS_FD_WARNINGS", "1").env("DM_DISABLE_UDEV", "1").output()
     }
 
-    /// The same, which has to end well and without a word of trouble.
+    /// Runs an lvm2 command line, which must succeed without unexpected warnings.
     pub fn quiet(&self, line: &str) -> Result<String> {
         let said = self.lvm(line)?;
         let trouble: Vec<&str> =
@@ -179,22 +180,22 @@ impl Rig {
         Ok(said.stdout)
     }
 
-    /// Where its settings are.
+    /// Returns the directory of the rig's configuration.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// A file that lasts as long as this.
+    /// Returns the path of a file that is removed with the rig.
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// What all devices have.
+    /// Scans all devices for PVs.
     pub fn scan(&self) -> Result<Vec<Option<FoundPv>>> {
         self.devices.iter().map(Device::scan).collect()
     }
 
-    /// The one group that there is, without a finding, and written again as it was.
+    /// Returns the only volume group. Checks that it has no faults and that Plinth re-encodes its metadata identically.
     pub fn group(&self) -> Result<Group> {
         let found = self.scan()?;
         for (device, pv) in self.devices.iter().zip(&found) {
@@ -226,7 +227,7 @@ impl Rig {
         Ok(group)
     }
 
-    /// What `pvcreate` does.
+    /// Creates a PV, as `pvcreate` does.
     pub fn make_pv(&self, device: usize, uuid: Uuid, plan: &Plan) -> Result<Label> {
         let device = &self.devices[device];
         let label = Label::plan(uuid, device.bytes, plan)?;
@@ -237,7 +238,7 @@ impl Rig {
         Ok(label)
     }
 
-    /// A commit to all PVs of a group.
+    /// Starts a commit to all PVs of a group.
     pub fn begin(&self, group: &VolumeGroup) -> Result<Commit> {
         let targets = targets(group, &self.scan()?);
         let made = Made { by: "Plinth".to_owned(), host: "node1".to_owned(), ..Made::default() };
@@ -245,12 +246,12 @@ impl Rig {
         Ok(Commit::new(&text_for(group, &made, &targets), targets)?)
     }
 
-    /// Does a write.
+    /// Performs one write of a commit.
     pub fn write(&self, Write { device, offset, bytes }: &Write) -> Result<()> {
         Ok(self.devices[*device].image.write_all_at(bytes, *offset)?)
     }
 
-    /// Writes a group, and the labels of PVs that joined or left.
+    /// Commits a group, and updates the labels of PVs that joined or left it.
     pub fn commit(&self, group: &VolumeGroup) -> Result<()> {
         let found = self.scan()?;
         let mut commit = self.begin(group)?;
@@ -274,7 +275,7 @@ impl Rig {
         Ok(())
     }
 
-    /// lvm2 has nothing to say against the group.
+    /// Checks that lvm2 reports no problem with the group.
     pub fn check(&self, name: &str) -> Result<()> {
         for device in &self.devices {
             self.quiet(&format!("pvck --dump headers {}", device.path))?;

@@ -1,5 +1,5 @@
-//! Random sequences of command lines that lvm2 and ours run in turns. After each of them both say the same of the devices, and lvm2 has
-//! nothing to complain of; what one refuses the other refuses.
+//! Runs random command sequences with lvm2 and Plinth taking turns. After each sequence, both must report the same about the
+//! devices, and lvm2 must find no problem. Both must reject the same commands.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -15,11 +15,11 @@ use super::Args;
 use super::twins::{Came, Step, Twin, Twins, Who};
 use crate::round::Round;
 
-/// In MiB: extents are few, so that all kinds of holes come up.
+/// Device sizes in MiB. They have few extents, so that all kinds of fragmentation occur.
 const SIZES: [u64; 4] = [24, 40, 24, 17];
-/// At a time on each processor: they wait for each other, and for their devices.
+/// Concurrent sequences per CPU. The two tools spend time waiting for each other and for their devices.
 const THREADS: usize = 3;
-/// Sequences that fail until the rest is left out.
+/// The number of failed sequences after which the rest are skipped.
 const FAULTS_MAX: usize = 12;
 
 /// Registers the cases.
@@ -29,7 +29,7 @@ pub fn register<'a>(round: &mut Round<'_, 'a>, args: &'a Args) {
     });
 }
 
-/// On all processors.
+/// Runs the sequences for all seeds, on all CPUs.
 fn all(seeds: &[u64], args: &Args) -> Result<()> {
     let [next, done, made, refused] = [(); 4].map(|()| AtomicU64::new(0));
     let faults = Mutex::new(Vec::new());
@@ -42,7 +42,7 @@ fn all(seeds: &[u64], args: &Args) -> Result<()> {
                     made.fetch_add(yes, Ordering::Relaxed);
                     refused.fetch_add(no, Ordering::Relaxed);
                 }
-                // lvm2 was told to end, too.
+                // The interrupt also stopped lvm2, so this is not a real failure.
                 Err(_) if interrupt::asked() => return Ok(()),
                 Err(fault) => {
                     let mut faults = faults.lock().unwrap_or_else(PoisonError::into_inner);
@@ -102,12 +102,12 @@ fn sequence(twins: &mut Twins, seed: u64, lines: usize) -> Result<(u64, u64)> {
     bail!("seed {seed}: {fault:#}\nafter{shown}")
 }
 
-/// What a fault is about.
+/// Returns the category of a failure: its message up to the first colon.
 fn kind(fault: &anyhow::Error) -> String {
     fault.to_string().split(':').next().unwrap_or_default().to_owned()
 }
 
-/// Leaves out what the fault does not need: first halves, then less and less.
+/// Shrinks a failing sequence by removing steps, first halves and then ever smaller parts.
 fn shorter(twins: &mut Twins, mut steps: Vec<Step>, mut fault: anyhow::Error) -> (Vec<Step>, anyhow::Error) {
     let wanted = kind(&fault);
     let mut part = steps.len().div_ceil(2);
@@ -129,10 +129,10 @@ fn shorter(twins: &mut Twins, mut steps: Vec<Step>, mut fault: anyhow::Error) ->
     (steps, fault)
 }
 
-/// What is there, as far as lines name it.
+/// The existing objects that command lines can refer to.
 struct Scene {
     groups: Vec<VolumeGroup>,
-    /// The group of each device, by its place.
+    /// The group of each device, as an index into `groups`.
     owners: Vec<Option<usize>>,
 }
 
@@ -169,7 +169,7 @@ impl Scene {
     }
 }
 
-/// Choices from what there is, and now and then from what there is not.
+/// Chooses random arguments, mostly existing objects and sometimes missing ones.
 struct Dice<'d> {
     scene: &'d Scene,
     random: &'d mut SeededRandom,
@@ -209,7 +209,7 @@ impl Dice<'_> {
         all[self.below(all.len() as u64) as usize].clone()
     }
 
-    /// A device, mostly of that group, or of none.
+    /// Chooses a device, usually one in `group`, or a free one if `group` is `None`.
     fn device(&mut self, group: Option<&str>) -> String {
         let owner = group.and_then(|name| self.scene.groups.iter().position(|group| group.name == name));
         let owners = self.scene.owners.iter().enumerate();
@@ -220,7 +220,7 @@ impl Dice<'_> {
         format!("P{}", fitting[self.below(fitting.len() as u64) as usize])
     }
 
-    /// Where new extents may go: often anywhere.
+    /// Chooses the PVs for new extents, often none to allow any PV.
     fn places(&mut self, group: &str) -> String {
         let mut places = String::new();
         if self.below(3) == 0 {
@@ -308,7 +308,7 @@ impl Dice<'_> {
         format!("lvchange -y {what} {}", self.volume())
     }
 
-    /// PVs and groups.
+    /// Returns a random command for PVs or groups.
     fn group_line(&mut self, size: &str) -> String {
         let group = self.group();
         let own = self.device(Some(&group));
@@ -345,7 +345,7 @@ impl Dice<'_> {
         }
     }
 
-    /// What lvm2 needs device-mapper for.
+    /// Returns a random command for which lvm2 would need device-mapper.
     fn of_ours(&mut self) -> String {
         let (group, volume, name) = (self.group(), self.volume(), self.name());
         let own = self.device(Some(&group));

@@ -1,4 +1,4 @@
-//! lvm2 as one process that takes line after line: to start one for each costs four times as much.
+//! Runs lvm2 as one process that reads one command per line. Starting a process per command costs four times as much.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
@@ -11,31 +11,31 @@ use testkit::interrupt;
 
 use super::rig::{Rig, USUAL};
 
-/// How long a command may take.
+/// The timeout for a command.
 const LIMIT: Duration = Duration::from_secs(60);
-/// No command of lvm2: what it says of that ends what it said before.
+/// An invalid command. lvm2's error message for it marks the end of the previous command's output.
 const MARK: &str = "=";
 
-/// See the module.
+/// A running lvm2 shell.
 pub struct Shell {
     child: Child,
     input: Option<ChildStdin>,
     lines: Receiver<String>,
 }
 
-/// What a command said.
+/// The result of a command.
 #[derive(Debug, Default)]
 pub struct Said {
-    /// Its exit code.
+    /// The exit code.
     pub code: i32,
-    /// Of a report.
+    /// The rows of a report.
     pub rows: Vec<String>,
     /// Warnings and errors.
     pub trouble: Vec<String>,
 }
 
 impl Said {
-    /// Whether it was done.
+    /// Whether the command succeeded.
     pub fn ok(&self) -> bool {
         self.code == 0
     }
@@ -44,7 +44,7 @@ impl Said {
 impl Drop for Shell {
     fn drop(&mut self) {
         drop(self.input.take());
-        // It ends with its input, unless it hangs.
+        // lvm2 exits when its input closes, unless it hangs.
         if self.lines.recv_timeout(LIMIT).is_ok() {
             let _ = self.child.kill();
         }
@@ -53,7 +53,7 @@ impl Drop for Shell {
 }
 
 impl Shell {
-    /// One that sees the devices of a rig.
+    /// Starts a shell that sees the rig's devices.
     pub fn new(rig: &Rig) -> Result<Shell> {
         let dir = rig.path("shell");
         std::fs::create_dir_all(&dir)?;
@@ -64,9 +64,9 @@ impl Shell {
         let mut command = Command::new("sh");
         command.args(["-c", "exec lvm 2>&1"]).stdin(Stdio::piped()).stdout(Stdio::piped());
         command.env("LVM_SYSTEM_DIR", &dir).env("LVM_SUPPRESS_FD_WARNINGS", "1").env("DM_DISABLE_UDEV", "1");
-        // It writes its history after each line, and all of them would wait for one file.
+        // lvm2 writes its history after each line, so shells that share a home directory would contend for one file.
         command.env("HOME", &dir);
-        // A signal for this run ends it with its input, and not before.
+        // Use a separate process group, so that a signal to the test stops lvm2 only by closing its input.
         command.process_group(0);
         let mut child = command.env("TZ", "UTC").env("LC_ALL", "C").spawn().context("start lvm")?;
         let (input, output) = (child.stdin.take(), child.stdout.take().context("its output")?);
@@ -81,7 +81,7 @@ impl Shell {
         Ok(Shell { child, input, lines })
     }
 
-    /// Runs a command line, without a look at what is active.
+    /// Runs a command line with `--driverloaded n`, which ignores active volumes.
     pub fn run(&mut self, line: &str) -> Result<Said> {
         ensure!(!interrupt::asked(), "the run is to end");
         let (command, rest) = line.split_once(' ').unwrap_or((line, ""));
@@ -96,19 +96,19 @@ impl Shell {
             }
             said.push(next);
         }
-        // The exit code of that, too.
+        // Consume the marker's exit code too.
         self.lines.recv_timeout(LIMIT).context("lvm2 says no more")?;
-        // Its heading.
+        // Remove the heading of the marker's log.
         said.truncate(said.len().saturating_sub(3));
         Ok(read(&said))
     }
 }
 
-/// A report, if there is one, and then the log: rows with a kind, an exit code and words.
+/// Parses an optional report, followed by the command log, whose rows have a type, an exit code and a message.
 fn read(lines: &[String]) -> Said {
     let log = lines.iter().rposition(|line| line.trim() == "Command Log").unwrap_or(lines.len());
     let (report, log) = lines.split_at(log);
-    // The title stands above its line. Some commands have none.
+    // Skip the title and its underline. Some commands print no title.
     let title = report.iter().position(|line| line.trim().starts_with("===")).map_or(0, |line| line + 1);
     let is_trouble = |line: &&String| line.contains("WARNING") || line.contains("unrecognized option");
     let rows = report[title..].iter().filter(|row| !row.trim().is_empty()).cloned().collect();
@@ -126,7 +126,7 @@ fn read(lines: &[String]) -> Said {
         }
     }
     if said.trouble.iter().any(|words| words.starts_with("Error during parsing")) {
-        // The codes are those of the line before.
+        // After a parse error, the logged codes belong to the previous command.
         said.code = 3;
     }
     said

@@ -1,4 +1,4 @@
-//! Two groups of devices with the same on them: of each command line, one gets lvm2's, and the other one ours.
+//! Two sets of devices with identical contents. Each command line is run with lvm2 on one set and with Plinth on the other.
 
 use anyhow::{Result, anyhow, bail, ensure};
 use base::Root;
@@ -12,35 +12,36 @@ use super::commands::{LEFT, words};
 use super::rig::{Rig, USUAL};
 use super::shell::{Said, Shell};
 
-/// Where volumes are, and what they are.
+/// The report of each volume's attributes and extents.
 const VOLUMES: &str = "lvs -a --segments -o vg_name,lv_name,lv_attr,lv_size,lv_tags,lv_read_ahead,segtype,stripes,stripe_size,\
                        seg_start_pe,seg_size_pe,seg_pe_ranges,origin,pool_lv";
 
-/// What lvm2 says where it would do something if the kernel had device-mapper.
+/// Words in lvm2's errors that show that a command failed only because the kernel has no device-mapper.
 const NO_KERNEL: [&str; 5] =
     ["device-mapper", "driver", "activation", "Cannot activate thin pool", "RAID module"];
 
-/// What we refuse on purpose, and lvm2 does: a store of a snapshot is never cut below what it holds, and all of it counts while nobody can
-/// ask. Like lvm2 2.03.17, we also refuse to reduce a volume that cannot be checked for a file system.
+/// Errors for operations that lvm2 allows but Plinth rejects on purpose. A snapshot's store is never reduced below its used size,
+/// and counts as full while that size cannot be queried. Like lvm2 2.03.17, Plinth also refuses to reduce a volume that cannot be
+/// checked for a file system.
 const REFUSED: [&str; 2] = ["cannot be reduced below", "must be active to safely reduce"];
 
-/// One of the two.
+/// One of the two sets of devices.
 pub struct Twin {
-    /// Its devices.
+    /// The devices.
     pub rig: Rig,
     shell: Shell,
-    /// As it was after the last step.
+    /// The PVs as scanned after the last step.
     last: Vec<Option<FoundPv>>,
 }
 
-/// Who runs a line.
+/// Which tool runs a line on which twin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Who {
-    /// lvm2 on the first twin, and ours on the second one.
+    /// lvm2 on the first twin, and Plinth on the second.
     Lvm2First,
-    /// The reverse.
+    /// Plinth on the first twin, and lvm2 on the second.
     OursFirst,
-    /// Ours on both: lvm2 needs device-mapper for it.
+    /// Plinth on both, because lvm2 would need device-mapper.
     Ours,
 }
 
@@ -51,19 +52,19 @@ pub struct Step {
     pub who: Who,
 }
 
-/// What came of a step.
+/// The outcome of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Came {
-    /// Both did it.
+    /// Both tools succeeded.
     Made,
-    /// Both refused.
+    /// Both tools rejected the command.
     Refused,
-    /// Only we refused, and are to: the twins differ from here on.
+    /// Only Plinth rejected the command, as intended. The twins differ from now on.
     Apart,
 }
 
 impl Twin {
-    /// With devices of so many MiB.
+    /// Creates a twin with devices of these sizes in MiB.
     pub fn new(sizes: &[u64]) -> Result<Twin> {
         let rig = Rig::linked(sizes)?;
         Ok(Twin { shell: Shell::new(&rig)?, rig, last: Vec::new() })
@@ -75,7 +76,7 @@ impl Twin {
         self.shell.run(&line)
     }
 
-    /// Runs a line with ours, in this process.
+    /// Runs a line with Plinth, in this process.
     pub fn ours(&self, line: &str) -> Said {
         let words = words(&self.rig, line);
         let dir = self.rig.dir().to_string_lossy().into_owned();
@@ -88,13 +89,13 @@ impl Twin {
         Said { code, rows: out.lines().map(str::to_owned).collect(), trouble }
     }
 
-    /// Reads the devices, and says whether anything was written.
+    /// Scans the devices and returns whether they changed since the last scan.
     fn is_changed(&mut self) -> Result<bool> {
         let found = self.rig.scan()?;
         Ok(found != std::mem::replace(&mut self.last, found.clone()))
     }
 
-    /// The groups, without what differs from call to call.
+    /// Returns the groups without the fields that vary between runs.
     fn groups(&self) -> Vec<VolumeGroup> {
         let mut groups: Vec<VolumeGroup> =
             Survey::of(&self.last).groups.into_iter().map(|found| found.group).collect();
@@ -104,7 +105,7 @@ impl Twin {
             for pv in &mut group.pvs {
                 let at = self.last.iter().flatten().position(|found| found.label.uuid == pv.uuid);
                 (pv.uuid, pv.device) = (Uuid::NONE, format!("{at:?}"));
-                // lvm2 takes what is before the extents off it now and then. Nobody reads it.
+                // lvm2 sometimes subtracts the area before the first extent from this size. Nothing reads it.
                 pv.dev_size = 0;
             }
             group.lvs.iter_mut().for_each(|lv| (lv.uuid, lv.created) = (Uuid::NONE, None));
@@ -113,7 +114,7 @@ impl Twin {
         groups
     }
 
-    /// What both say of the devices: the same, and nothing else.
+    /// Runs the reports with both tools. Their output must match and contain no warnings.
     pub fn report(&mut self, reports: &[&str]) -> Result<Vec<String>> {
         let mut all = Vec::new();
         for report in reports {
@@ -129,11 +130,11 @@ impl Twin {
         Ok(all)
     }
 
-    /// With the names of the lines, sorted by them.
+    /// Replaces device paths with P0, P1 and so on, and sorts the rows.
     fn plain(&self, rows: Vec<String>) -> Vec<String> {
         let mut devices: Vec<(usize, &str)> =
             self.rig.devices.iter().enumerate().map(|(at, device)| (at, device.path.as_str())).collect();
-        // loop1 begins loop12.
+        // Replace longer names first, because loop1 is a prefix of loop12.
         devices.sort_by_key(|(_, path)| std::cmp::Reverse(path.len()));
         let named = |row: String| {
             devices.iter().fold(row.trim().to_owned(), |row, (at, path)| row.replace(path, &format!("P{at}")))
@@ -143,7 +144,7 @@ impl Twin {
         rows
     }
 
-    /// Empty devices.
+    /// Erases the devices.
     pub fn clear(&self) -> Result<()> {
         for device in &self.rig.devices {
             let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
@@ -152,7 +153,7 @@ impl Twin {
         Ok(())
     }
 
-    /// Everything that lvm2 can look at.
+    /// Runs all of lvm2's checks on the devices.
     pub fn check(&mut self) -> Result<()> {
         self.report(&[LEFT, VOLUMES])?;
         let devices = (0..self.rig.devices.len()).map(|at| format!("P{at}"));
@@ -178,7 +179,7 @@ impl Twin {
     }
 }
 
-/// Lines that only one of both has.
+/// Formats the lines that appear in only one of the two lists.
 fn difference(one: &[String], other: &[String]) -> String {
     let only = |one: &[String], other: &[String], sign| {
         one.iter().filter(|row| !other.contains(row)).map(|row| format!("\n{sign} {row}")).collect::<String>()
@@ -186,21 +187,21 @@ fn difference(one: &[String], other: &[String]) -> String {
     only(one, other, '<') + &only(other, one, '>')
 }
 
-/// See the module.
+/// Both sets of devices.
 pub struct Twins(pub [Twin; 2]);
 
 impl Twins {
-    /// With devices of so many MiB each.
+    /// Creates both twins with devices of these sizes in MiB.
     pub fn new(sizes: &[u64]) -> Result<Twins> {
         Ok(Twins([Twin::new(sizes)?, Twin::new(sizes)?]))
     }
 
-    /// Empty devices.
+    /// Erases the devices of both twins.
     pub fn clear(&self) -> Result<()> {
         self.0.iter().try_for_each(Twin::clear)
     }
 
-    /// Runs a step, and sees that both twins are the same again. The first words of an error say what is wrong.
+    /// Runs a step and checks that the twins are still identical. The first words of an error give its category.
     pub fn step(&mut self, step: &Step) -> Result<Came> {
         let [first, second] = &mut self.0;
         let (theirs, own) = if step.who == Who::OursFirst { (second, first) } else { (first, second) };
@@ -210,7 +211,7 @@ impl Twins {
             said.trouble.iter().any(|words| NO_KERNEL.iter().any(|kernel| words.contains(kernel)))
         };
         let lvm2 = if !lvm2.ok() && ours.ok() && is_kernel(&lvm2) { theirs.ours(&step.line) } else { lvm2 };
-        // A share that is one extent less than all images of a raid have, lvm2 takes for the size of each of them.
+        // If a percentage is one extent less than the total of a RAID's images, lvm2 treats it as the size of each image.
         let is_raid = |lv: &LogicalVolume| lv.segments.iter().any(|segment| segment.type_name() == "raid1");
         let is_named = |lv: &&LogicalVolume| step.line.ends_with(&format!("/{}", lv.name));
         let is_share_of_raid = || {
@@ -224,17 +225,18 @@ impl Twins {
         if lvm2.ok() && !ours.ok() && ours.trouble.iter().any(is_meant) {
             return Ok(Came::Apart);
         }
-        // Of a volume that is to grow by a share and has no room, lvm2 says that it was resized to the size that it has. Both are the same below.
+        // If there is no space to grow a volume by a percentage, lvm2 reports that it was resized to its current size. The
+        // metadata is the same for both tools.
         let has_no_room = step.line.contains('%')
             && ours.trouble.iter().any(|words| words.starts_with("Insufficient suitable"));
-        // And of a snapshot that is to be reduced to more than its largest size.
+        // lvm2 does the same if a snapshot is reduced to more than its maximum size.
         let is_no_less = ours.trouble.iter().any(|words| words.contains("not less than existing size"));
         if lvm2.ok() != ours.ok() && !has_no_room && !is_no_less {
             let words = |said: &Said| format!("{} {}", said.code, said.trouble.join("\n"));
             bail!("one refuses: lvm2 {}\nours {}", words(&lvm2), words(&ours));
         }
         let [first, second] = &mut self.0;
-        // What was refused has changed nothing, mostly.
+        // Compare only after a change. A rejected command usually changes nothing.
         if first.is_changed()? | second.is_changed()? {
             let (one, other) = (first.report(&[VOLUMES])?, second.report(&[VOLUMES])?);
             ensure!(one == other, "twins differ: {}", difference(&one, &other));
@@ -245,12 +247,12 @@ impl Twins {
         Ok(if ours.ok() { Came::Made } else { Came::Refused })
     }
 
-    /// Everything that lvm2 can look at.
+    /// Runs all of lvm2's checks on both twins.
     pub fn check(&mut self) -> Result<()> {
         self.0.iter_mut().try_for_each(Twin::check)
     }
 
-    /// All of some steps, from empty devices on. Gives the place of the one that went wrong.
+    /// Runs all steps, starting from empty devices. On failure, returns the index of the failed step.
     pub fn play(&mut self, steps: &[Step]) -> Result<(), (usize, anyhow::Error)> {
         self.clear().map_err(|error| (0, error))?;
         for (at, step) in steps.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! A machine loses its power while it writes to volumes of all kinds; the other one goes on with them.
+//! One host loses power while it writes to volumes of all types, and the other host takes them over.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,21 +16,21 @@ use super::rig::Rig;
 use super::rig::Side::{self, Kernel, Ours};
 use crate::round::step;
 
-/// Who is written to.
+/// The volumes that are written.
 const VOLUMES: [&str; 5] = ["plain/striped", "raid/r1", "cow/origin", "cow/before", "thin/one"];
-/// What is written at a time.
+/// The size of each write.
 const BLOCK: usize = 64 << 10;
-/// So many blocks of each are written before the power goes.
+/// The minimum number of blocks written to each volume before the power cut.
 const ENOUGH: usize = 8;
 
-/// Runs all.
+/// Runs all power loss scenarios.
 pub fn run(rig: &Rig) -> Result<()> {
     step("deaths: the kernel loses its power while it writes, moves and merges", || kernel(rig))?;
     step("deaths: we lose our power, and the kernel goes on", || ours(rig))?;
     step("deaths: the kernel loses its power between the two commits that end a move", || ending(rig))
 }
 
-/// New groups, which we have.
+/// Creates new groups, active on Plinth.
 fn prepare(rig: &Rig) -> Result<()> {
     rig.renew()?;
     for line in [
@@ -53,10 +53,10 @@ fn prepare(rig: &Rig) -> Result<()> {
     SPECS.iter().try_for_each(|spec| rig.settled(Ours, spec.name).map(drop))
 }
 
-/// Checksums of volumes that nobody writes to.
+/// Checksums of volumes that are not written.
 type Promised = [(&'static str, String); 3];
 
-/// What volumes have to be, also those that are about to move or to become their snapshots.
+/// Returns the checksums that the volumes must keep, including those about to be moved or merged with their snapshots.
 fn promised(rig: &Rig, side: Side) -> Result<Promised> {
     let sum = |volume: &str| rig.sum(side, volume, None);
     Ok([
@@ -66,7 +66,7 @@ fn promised(rig: &Rig, side: Side) -> Result<Promised> {
     ])
 }
 
-/// Begins a merge and a move. The power goes before they are over.
+/// Starts a snapshot merge and a pvmove. The power is cut before they finish.
 fn begin(rig: &Rig, side: Side) -> Result<()> {
     let disk = match side {
         Ours => rig.disk("plain", 0).display().to_string(),
@@ -76,10 +76,10 @@ fn begin(rig: &Rig, side: Side) -> Result<()> {
     rig.lvm(side, &format!("pvmove -b -n linear {disk}")).map(drop)
 }
 
-/// Waits until no extents move.
+/// Waits until the pvmove has finished.
 fn moved(rig: &Rig, side: Side) -> Result<()> {
     if side == Kernel {
-        // It goes on with a move only when it is told to.
+        // lvm2 resumes a move only on request.
         rig.lvm(Kernel, "pvmove -i 1")?;
     }
     let mut all = String::new();
@@ -90,18 +90,18 @@ fn moved(rig: &Rig, side: Side) -> Result<()> {
     over.context(all)
 }
 
-/// The block of that number.
+/// Returns the contents of block `number`.
 fn block(number: usize) -> String {
     let digits = number.to_string();
     "0".repeat(BLOCK - digits.len()) + &digits
 }
 
-/// The other side takes all groups, and has what was safe.
+/// Activates all groups on the surviving side and checks that it has all persisted data.
 fn check(rig: &Rig, side: Side, promised: &Promised, safe: &BTreeMap<String, usize>) -> Result<()> {
     for spec in SPECS {
         rig.lvm(side, &format!("vgchange -ay {}", spec.name))?;
         if side == Ours {
-            // The power may have gone between two copies of a text.
+            // The power may have failed between writing two copies of the metadata.
             rig.lvm(Ours, &format!("vgck --updatemetadata {}", spec.name))?;
             rig.lvm(Ours, &format!("vgck {}", spec.name))?;
         }
@@ -150,7 +150,7 @@ fn kernel(rig: &Rig) -> Result<()> {
     check(rig, Ours, &promised, &safe)
 }
 
-/// lvm2 stops at that very place where the move's LV is open.
+/// Cuts the power between the two commits that end a pvmove. lvm2 stops at that point if the move's LV is open.
 fn ending(rig: &Rig) -> Result<()> {
     rig.renew()?;
     rig.lvm(Ours, "lvcreate -y -L 4M -n linear plain")?;
@@ -176,7 +176,7 @@ fn ending(rig: &Rig) -> Result<()> {
     Ok(())
 }
 
-/// Writes blocks until the device is gone or full, and counts those that are safe.
+/// Writes blocks until the device fails or is full, and counts those that have been synced.
 fn count_up(device: &Path, safe: &AtomicUsize) -> Result<()> {
     let file = File::options().write(true).open(device)?;
     for number in 0.. {

@@ -1,4 +1,4 @@
-//! What each side does with the volumes of the other one. Each kind has a group of its own, made by us.
+//! Tests each side with volumes that the other side has used. Each volume type has its own group, created by Plinth.
 
 use anyhow::{Result, ensure};
 use testkit::command::Run;
@@ -15,7 +15,7 @@ pub const SPECS: &[Spec] = &[
     Spec { name: "thin", disks: 2, mib: 48 },
 ];
 
-/// Runs all of them.
+/// Runs the scenarios for all volume types.
 pub fn run(rig: &Rig) -> Result<()> {
     step("plain: linear and striped volumes, extended and moved by both", || plain(rig))?;
     step("raid: images that one side left behind, and the other one fills", || raid(rig))?;
@@ -46,7 +46,7 @@ fn plain(rig: &Rig) -> Result<()> {
     rig.give("plain", Ours)
 }
 
-/// Demands that both images of a raid1 that nobody uses are the same.
+/// Checks that both images of an inactive raid1 are identical.
 pub fn same_images(rig: &Rig, name: &str) -> Result<()> {
     let [one, other] = [0, 1].map(|image| rig.raw("raid", &format!("{name}_rimage_{image}")));
     let (one, other) = (one?, other?);
@@ -73,7 +73,7 @@ fn raid(rig: &Rig) -> Result<()> {
     same_images(rig, "r1")?;
     same_images(rig, "one")?;
 
-    // The kernel writes while a disk is away; we fill its image.
+    // The kernel writes while a disk is missing, and Plinth resyncs that disk's image.
     rig.take("raid", Kernel)?;
     rig.lvm(Kernel, "vgchange -an raid")?;
     let away = rig.disk_there("raid", 1)?;
@@ -88,7 +88,7 @@ fn raid(rig: &Rig) -> Result<()> {
     rig.lvm(Ours, "vgchange -an raid")?;
     same_images(rig, "r1")?;
 
-    // We write while a disk is away; the kernel fills its image.
+    // Plinth writes while a disk is missing, and the kernel resyncs that disk's image.
     let sum = rig.write_without(("raid", 0), "raid/r1")?;
     rig.take("raid", Kernel)?;
     rig.settled(Kernel, "raid")?;
@@ -123,7 +123,7 @@ fn cow(rig: &Rig) -> Result<()> {
     rig.give("cow", Ours)
 }
 
-/// Has the origin be what a snapshot is.
+/// Merges a snapshot into its origin.
 fn merge(rig: &Rig, side: Side, snapshot: &str) -> Result<()> {
     let sum = rig.sum(side, &format!("cow/{snapshot}"), None)?;
     rig.lvm(side, &format!("lvconvert -i 1 --merge cow/{snapshot}"))?;
@@ -163,7 +163,7 @@ fn thin(rig: &Rig) -> Result<()> {
     rig.take("thin", Ours)
 }
 
-/// Demands that thin_check is content with the pool, which nobody uses.
+/// Checks the inactive pool's metadata with thin_check.
 pub fn check_pool(rig: &Rig) -> Result<()> {
     let metadata = tempfile::NamedTempFile::new()?;
     std::fs::write(metadata.path(), rig.raw("thin", "pool_tmeta")?)?;

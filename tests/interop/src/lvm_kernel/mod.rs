@@ -1,5 +1,5 @@
-//! Our volume groups and the device-mapper of a stock kernel, which have the same disks in turns: [`rig`] has both machines, [`kinds`] what
-//! each does with the volumes of the other one, [`deaths`] what is left of a group whose machine lost its power.
+//! Tests Plinth's volume groups against a stock kernel's device-mapper, with the two taking turns on the same disks. [`rig`] sets
+//! up both hosts, [`kinds`] tests each with the other's volumes, and [`deaths`] tests recovery after a power loss.
 
 mod deaths;
 mod kinds;

@@ -1,4 +1,5 @@
-//! Two machines that have the same disks in turns: our node daemon here, and a stock kernel with lvm2 in a guest.
+//! Test fixture: two hosts that take turns on the same disks. One is Plinth's node daemon, and the other is a guest with a stock
+//! kernel and lvm2.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,13 +18,13 @@ use crate::node::Node;
 use crate::pattern;
 use crate::target::{Programs, sparse_file};
 
-/// How long raids may take until their images are the same.
+/// The timeout for RAID images to sync.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// A guest's whole life.
+/// The maximum lifetime of a guest.
 const LIFE: Duration = Duration::from_secs(600);
-/// Of all groups, with `-s 1M`.
+/// The extent size of all groups, set with `-s 1M`.
 pub const EXTENT: u64 = 1 << 20;
-/// What both say of a volume.
+/// The report fields that are compared for each volume.
 const FIELDS: &str =
     "lv_name,lv_size,lv_attr,lv_tags,origin,pool_lv,data_percent,metadata_percent,copy_percent,lv_merging";
 
@@ -32,31 +33,31 @@ const FIELDS: &str =
 pub struct Spec {
     /// The group's name.
     pub name: &'static str,
-    /// How many.
+    /// The number of disks.
     pub disks: usize,
-    /// The size of each.
+    /// The size of each disk, in MiB.
     pub mib: u64,
 }
 
-/// Who has a group.
+/// The host on which a group is active.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// Our node daemon.
+    /// Plinth's node daemon.
     Ours,
     /// The guest.
     Kernel,
 }
 
-/// A group in use, as its user has it.
+/// The state of an active group, as seen by its host.
 #[derive(Debug, PartialEq, Eq)]
 struct State {
-    /// What is said of each volume.
+    /// The report line of each volume.
     lines: Vec<String>,
-    /// Checksums of their data.
+    /// The checksum of each volume's data.
     sums: BTreeMap<String, String>,
 }
 
-/// See the module.
+/// Both hosts and their disks.
 pub struct Rig {
     programs: Programs,
     image: Image,
@@ -68,7 +69,7 @@ pub struct Rig {
 }
 
 impl Rig {
-    /// Makes the disks, and starts our daemon. The guest starts when it is needed.
+    /// Creates the disks and starts Plinth's daemon. The guest boots on first use.
     pub fn start(
         programs: &Programs,
         image: Image,
@@ -98,13 +99,13 @@ impl Rig {
         Ok(rig)
     }
 
-    /// Our machine starts anew.
+    /// Starts Plinth's daemon, as after a reboot.
     pub fn start_ours(&self) -> Result<()> {
         *self.node.borrow_mut() = Some(Node::start(&self.programs, &self.dir, None)?);
         Ok(())
     }
 
-    /// Our machine loses its power: nobody ends what it had begun.
+    /// Simulates a power loss of Plinth's host, which leaves operations in progress unfinished.
     pub fn cut_ours(&self) -> Result<()> {
         let mut node = self.node.take().context("our daemon does not run")?;
         node.kill()?;
@@ -124,12 +125,12 @@ impl Rig {
         Shell::boot(&self.image, &self.logs, &values, script, &machine)
     }
 
-    /// The guest loses its power.
+    /// Cuts the guest's power.
     pub fn cut_kernel(&self) {
         self.shell.take();
     }
 
-    /// Ends both, and keeps what our daemon said.
+    /// Stops both hosts and saves the daemon's log.
     pub fn finish(self) -> Result<()> {
         self.shell.take();
         let Some(mut node) = self.node.take() else { return Ok(()) };
@@ -137,19 +138,19 @@ impl Rig {
         node.stop()
     }
 
-    /// A disk's file.
+    /// Returns the path of a disk's image file.
     pub fn disk(&self, group: &str, number: usize) -> PathBuf {
         self.dir.join("disks").join(format!("{group}{number}"))
     }
 
-    /// What the guest calls it.
+    /// Returns the disk's device name in the guest.
     pub fn disk_there(&self, group: &str, number: usize) -> Result<String> {
         let before = self.specs.iter().take_while(|spec| spec.name != group).map(|spec| spec.disks);
         let letter = u8::try_from(before.sum::<usize>() + number)? + b'a';
         Ok(format!("/dev/vd{}", char::from(letter)))
     }
 
-    /// Has the guest run a line of shell, and starts it if it is off.
+    /// Runs a shell command in the guest, booting it first if it is off.
     pub fn peer(&self, line: &str) -> Result<String> {
         let mut shell = self.shell.borrow_mut();
         let shell = match &mut *shell {
@@ -159,7 +160,7 @@ impl Rig {
         shell.run(line)
     }
 
-    /// New groups on all disks, whatever was there, which we have.
+    /// Recreates all groups on Plinth, discarding the disks' previous contents.
     pub fn renew(&self) -> Result<()> {
         if self.shell.borrow().is_some() {
             self.peer("lvm vgchange -an")?;
@@ -171,7 +172,7 @@ impl Rig {
         self.specs.iter().try_for_each(|spec| self.create(spec.name))
     }
 
-    /// Makes a group on all of its disks.
+    /// Creates a group on all of its disks.
     pub fn create(&self, group: &str) -> Result<()> {
         let disks = self.disks(group)?.map(|number| self.disk(group, number).display().to_string());
         let disks: Vec<String> = disks.collect();
@@ -183,7 +184,7 @@ impl Rig {
         Ok(0..spec.with_context(|| format!("there is no group {group}"))?.disks)
     }
 
-    /// A volume as we have it while a disk of its group is away: writes to it, and gives its checksum then.
+    /// Writes to a volume on Plinth while one disk of its group is missing. Returns the volume's resulting checksum.
     pub fn write_without(&self, (group, number): (&str, usize), volume: &str) -> Result<String> {
         let (disk, elsewhere) = (self.disk(group, number), self.dir.join("away"));
         std::fs::rename(&disk, &elsewhere)?;
@@ -199,7 +200,7 @@ impl Rig {
         written
     }
 
-    /// A command line of ours or of lvm2, that succeeds and complains of nothing; what it prints.
+    /// Runs an LVM command on `side` and returns its output. The command must succeed without warnings.
     pub fn lvm(&self, side: Side, line: &str) -> Result<String> {
         if side == Side::Kernel {
             return self.peer(&format!("quiet {line}"));
@@ -216,7 +217,7 @@ impl Rig {
         call(self.node.borrow().as_ref().context("our daemon does not run")?)
     }
 
-    /// Makes our volume a block device of this machine while `work` needs it.
+    /// Attaches a Plinth volume as a block device of this host while `work` runs.
     pub fn attached<T>(&self, volume: &str, work: impl FnOnce(&Path) -> Result<T>) -> Result<T> {
         let device = self.attach(volume)?;
         let done = work(&device)?;
@@ -224,7 +225,7 @@ impl Rig {
         Ok(done)
     }
 
-    /// The same until it is detached.
+    /// Attaches a Plinth volume as a block device until it is detached.
     pub fn attach(&self, volume: &str) -> Result<PathBuf> {
         let said = self.with_node(|node| node.plinth(&["attach", &format!("/dev/{volume}")])?.success())?;
         let device = said.stdout.split_whitespace().find(|word| word.starts_with("/dev/loop"));
@@ -246,7 +247,7 @@ impl Rig {
         Ok(said.split(' ').next().unwrap_or_default().to_owned())
     }
 
-    /// Writes here and there.
+    /// Writes to scattered blocks of a volume.
     pub fn scatter(&self, side: Side, volume: &str, seed: u64) -> Result<()> {
         match side {
             Side::Ours => self.attached(volume, |device| {
@@ -259,7 +260,7 @@ impl Rig {
         }
     }
 
-    /// What is said of the volumes of a group, once no raid has images that differ, and no snapshot goes back to its origin.
+    /// Waits until all RAID syncs and snapshot merges in a group have finished, then returns the report of its volumes.
     pub fn settled(&self, side: Side, group: &str) -> Result<Vec<String>> {
         let line =
             format!("lvs --noheadings --units b --nosuffix --separator : -o {FIELDS} -O lv_name {group}");
@@ -278,7 +279,7 @@ impl Rig {
         for line in &lines {
             let mut fields = line.split(':');
             let name = fields.next().unwrap_or_default();
-            // Of a pool there is nothing to read.
+            // A pool has no data to read.
             if fields.nth(1).is_some_and(|attributes| !attributes.starts_with('t')) {
                 sums.insert(name.to_owned(), self.sum(side, &format!("{group}/{name}"), None)?);
             }
@@ -287,7 +288,7 @@ impl Rig {
         Ok(State { lines, sums })
     }
 
-    /// Gives a group to the other side, which has to say and to read the same.
+    /// Hands a group over to the side `to`, which must report the same state and read the same data.
     pub fn give(&self, group: &str, to: Side) -> Result<()> {
         let from = if to == Side::Ours { Side::Kernel } else { Side::Ours };
         let before = self.state(from, group).with_context(|| format!("{group}, before {to:?} has it"))?;
@@ -298,7 +299,7 @@ impl Rig {
         Ok(())
     }
 
-    /// Activates a group that nobody has. We have nothing to say against what is on its disks.
+    /// Activates a group that is inactive on both sides. On Plinth, also checks its on-disk metadata.
     pub fn take(&self, group: &str, side: Side) -> Result<()> {
         self.lvm(side, &format!("vgchange -ay {group}"))?;
         if side == Side::Kernel {
@@ -310,7 +311,7 @@ impl Rig {
         })
     }
 
-    /// What is on the disks for an LV that is not in use, also for one that is a part of others.
+    /// Reads an inactive LV directly from the disks. This also works for sub-LVs.
     pub fn raw(&self, group: &str, name: &str) -> Result<Vec<u8>> {
         let said = self.lvm(
             Side::Ours,

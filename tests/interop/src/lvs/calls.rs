@@ -1,16 +1,16 @@
-//! ipvsadm call by call: the lines of `calls.txt`.
+//! Compares ipvsadm call by call, using the lines of `calls.txt`.
 
 use anyhow::{Result, ensure};
 
 use super::director::{Director, Transcript, difference};
 
-/// Each call with the reason why ours answers otherwise, if it does.
+/// Returns each call, with a reason if Plinth's output is intended to differ.
 fn calls() -> impl Iterator<Item = (&'static str, Option<&'static str>)> {
     let lines = include_str!("calls.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     lines.map(|line| line.split_once(" ! ").map_or((line, None), |(call, why)| (call, Some(why))))
 }
 
-/// Makes them all.
+/// Runs all calls.
 pub fn play(director: &Director) -> Result<Transcript> {
     let mut saved = String::new();
     let answer = |(call, _): (&str, _)| {
@@ -25,7 +25,8 @@ pub fn play(director: &Director) -> Result<Transcript> {
     calls().map(answer).collect()
 }
 
-/// Demands equal answers, but where a reason is given; there the status is equal unless the reason speaks of it.
+/// Checks that the outputs are equal, unless a call has a reason to differ. Even then, the exit status must be equal unless the
+/// reason starts with `status:`.
 pub fn compare(stock: &Transcript, ours: &Transcript) -> Result<()> {
     let count = calls().count();
     ensure!(stock.len() == count && ours.len() == count, "not all calls were made");

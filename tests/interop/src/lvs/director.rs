@@ -1,4 +1,4 @@
-//! A director in a [`Net`] of its own, stock or ours, and what it says.
+//! A stock or Plinth director in its own [`Net`], and the comparison of its output.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use super::net::{Net, PATIENCE};
 use crate::node::Node;
 use crate::target::{Kind, Programs, tail};
 
-/// What was asked, and what was answered.
+/// Pairs of a request and its output.
 pub type Transcript = Vec<(String, String)>;
 
 /// Who forwards.
@@ -28,24 +28,24 @@ pub enum Who {
 }
 
 impl Who {
-    /// As in `plinth lvs path`.
+    /// Returns the name used by `plinth lvs path`.
     pub fn name(self) -> String {
         format!("{self:?}").to_lowercase()
     }
 }
 
-/// See the module.
+/// A director under test, with its network.
 pub struct Director {
-    /// None where it is stock.
+    /// Plinth's daemon, or `None` for the stock director.
     pub node: Option<Node>,
-    /// Its network.
+    /// The director's network.
     pub net: Net,
     who: Who,
     _folder: tempfile::TempDir,
 }
 
 impl Director {
-    /// With an empty table.
+    /// Starts a director with an empty table.
     pub fn start(who: Who) -> Result<Director> {
         let (net, folder) = (Net::new()?, tempfile::Builder::new().prefix("plinth-lvs-").tempdir()?);
         if who == Who::Xdp {
@@ -64,13 +64,13 @@ impl Director {
         Ok(Director { node, net, who, _folder: folder })
     }
 
-    /// Any program of the machine, in its namespace.
+    /// Runs a program of the host in the director's namespace.
     pub fn run(&self, program: impl AsRef<Path>, line: &str, input: &str) -> Result<Output> {
         let run = Run::new(program.as_ref()).args(line.split_whitespace()).input(input).limit(PATIENCE);
         self.net.director.inside(|| run.output())
     }
 
-    /// Its ipvsadm, whatever that says.
+    /// Runs the director's ipvsadm, which may fail.
     pub fn call(&self, line: &str, input: &str) -> Result<Output> {
         match &self.node {
             None => self.run("ipvsadm", line, input),
@@ -80,7 +80,7 @@ impl Director {
         }
     }
 
-    /// The same where it must not complain; what it prints.
+    /// Runs the director's ipvsadm, which must succeed without warnings, and returns its output.
     pub fn ask(&self, line: &str, input: &str) -> Result<String> {
         let said = self.call(line, input)?;
         ensure!(
@@ -92,7 +92,7 @@ impl Director {
         Ok(said.stdout)
     }
 
-    /// Demands that the interface of the clients has the program where it was asked for.
+    /// Checks that the client-side interface has its BPF program at the requested hook.
     pub fn check_path(&self) -> Result<()> {
         let Some(node) = self.node.as_ref().filter(|_| matches!(self.who, Who::Tc | Who::Xdp)) else {
             return Ok(());
@@ -106,7 +106,7 @@ impl Director {
         Ok(())
     }
 
-    /// `done`, with the end of the daemon's log where it failed.
+    /// Adds the tail of the daemon's log to `done` if it is an error.
     pub fn explained<T>(&self, done: Result<T>) -> Result<T> {
         match &self.node {
             Some(node) => done.with_context(|| format!("plinthd's log:\n{}\n", tail(node.log(), 15))),
@@ -115,7 +115,7 @@ impl Director {
     }
 }
 
-/// Where two answers part.
+/// Formats the first difference between two outputs.
 pub fn difference(title: &str, stock: &str, ours: &str) -> String {
     let (stock, ours): (Vec<&str>, Vec<&str>) = (stock.split('\n').collect(), ours.split('\n').collect());
     let at = (0..stock.len().max(ours.len())).find(|n| stock.get(*n) != ours.get(*n)).unwrap_or(0);
@@ -125,7 +125,7 @@ pub fn difference(title: &str, stock: &str, ours: &str) -> String {
     format!("\n  {title}, from line {}\n    stock:{}\n    ours:{}", at + 1, shown(&stock), shown(&ours))
 }
 
-/// Demands that all of `ours` is in `stock`.
+/// Checks that every entry of `ours` appears identically in `stock`.
 pub fn compare(stock: &Transcript, ours: &Transcript) -> Result<()> {
     ensure!(!ours.is_empty(), "nothing was played");
     let mut differences = Vec::new();

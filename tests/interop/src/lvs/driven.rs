@@ -1,4 +1,4 @@
-//! Our daemon on a real ip_vs: stock ipvsadm sees there what ours was told.
+//! Tests Plinth's daemon on the kernel's ip_vs. Stock ipvsadm must list what was configured through Plinth.
 
 use anyhow::{Context, Result, ensure};
 
@@ -28,7 +28,7 @@ fn agree(director: &Director) -> Result<()> {
     Ok(())
 }
 
-/// A client that keeps its port leaves a server that is drained, though ip_vs has no word for that.
+/// A client that reuses its port must move off a drained server, although ip_vs has no drain operation.
 fn drain(director: &Director) -> Result<()> {
     let (from, to) = ("10.8.0.1:5000", "10.6.0.2:53");
     director.ask(

@@ -1,4 +1,4 @@
-//! The stock kernel: this program runs in it, plays a part there, and prints what it saw.
+//! Runs this test program inside a stock kernel guest, where it performs one part of the test and prints the transcript.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -16,7 +16,7 @@ use crate::kernel::shell::Shell;
 use crate::packages;
 use crate::target::our_binary;
 
-/// Begins each line of a transcript.
+/// The prefix of each transcript line.
 const SAID: &str = "said ";
 /// The name of this test program in the guest.
 const GUEST_PROGRAM: &str = "lvs-guest";
@@ -41,7 +41,7 @@ pub enum Part {
     Driven,
 }
 
-/// Plays it on a new director of this machine.
+/// Runs `part` against a new director on this host.
 pub fn play(part: Part, who: Who, connections: u16) -> Result<Transcript> {
     let mut director = Director::start(who)?;
     let done = match part {
@@ -75,11 +75,11 @@ pub fn guest_main() -> Option<ExitCode> {
     Some(printed.inspect_err(|error| eprintln!("error: {error:#}")).unwrap_or(ExitCode::FAILURE))
 }
 
-/// See the module.
+/// A running guest.
 pub struct Guest(Shell);
 
 impl Guest {
-    /// Boots it, with stock ipvsadm and our programs.
+    /// Boots the guest with stock ipvsadm and Plinth's programs.
     pub fn boot(logs: &Path) -> Result<Guest> {
         let image = image::prepare()?;
         let scratch = tempfile::Builder::new().prefix("plinth-lvs-").tempdir()?;
@@ -98,7 +98,7 @@ impl Guest {
         Shell::boot_with(&image, &named, logs, &[], SCRIPT, &machine).map(Guest)
     }
 
-    /// Has it play a part.
+    /// Runs `part` in the guest and returns its transcript.
     pub fn play(&mut self, part: Part, who: Who, connections: u16) -> Result<Transcript> {
         let line = format!("{GUEST_PROGRAM} {part:?} {who:?} {connections}");
         let said = self.0.run_for(&line.to_lowercase(), LIFE)?;
@@ -109,7 +109,7 @@ impl Guest {
     }
 }
 
-/// Debian's ipvsadm, and those of its libraries that the machine lacks.
+/// Returns the paths of Debian's ipvsadm and of its libraries that the host lacks.
 fn stock() -> Result<Vec<PathBuf>> {
     let program = |root: &Path| {
         ["sbin", "usr/sbin"].map(|d| root.join(d).join("ipvsadm")).into_iter().find(|p| p.is_file())

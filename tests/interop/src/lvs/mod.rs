@@ -1,6 +1,7 @@
-//! The load balancer beside what it stands for.
+//! Compares the load balancer with the stock software that it replaces.
 //!
-//! Stock ipvsadm and ip_vs play each part in a guest; ours plays the same here or there, and has to see the same.
+//! Stock ipvsadm and ip_vs run each part in a guest. Plinth runs the same part on the host or in the guest, and must produce the
+//! same transcript.
 
 mod calls;
 mod director;

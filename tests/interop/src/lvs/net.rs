@@ -1,11 +1,11 @@
-//! Namespaces for a director, its clients and four real servers.
+//! Network namespaces for a director, its clients and four real servers.
 //!
 //! ```text
 //!   client ─ 10.9.0 ─ director ─ 10.9.N ─ server N ─ 10.5.N ─▶ client, for replies that pass no director
 //! ```
 //!
-//! Services have addresses in 10.6/16; clients in 10.8/16 are answered through the director, those in 10.7/16 past it. Each address
-//! has a twin of IPv6 in fd00::/96.
+//! Services have addresses in 10.6/16. Replies to clients in 10.8/16 go through the director, and replies to clients in 10.7/16
+//! bypass it. Each address has an IPv6 counterpart in fd00::/96.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
@@ -14,11 +14,11 @@ use anyhow::{Context, Result};
 use testkit::command::Run;
 use testkit::netns::Namespace;
 
-/// Real servers, from 1 on.
+/// The number of real servers, which are numbered from 1.
 pub const SERVERS: u8 = 4;
-/// Where they take GUE.
+/// The port on which the servers receive GUE.
 pub const GUE_PORT: u16 = 6080;
-/// For a command, also under emulation on a busy machine.
+/// The timeout for a command, long enough for emulation on a busy host.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
 const SETTINGS: &[(&str, &str)] = &[
@@ -33,13 +33,13 @@ const SETTINGS: &[(&str, &str)] = &[
     ("ipv6/ip_nonlocal_bind", "1"),
 ];
 
-/// An address, or its twin.
+/// Returns an IPv4 address or its IPv6 counterpart.
 pub fn address(octets: [u8; 4], is_ipv6: bool) -> IpAddr {
     let twin = Ipv6Addr::from_bits((0xfd00 << 112) | u128::from(u32::from_be_bytes(octets)));
     if is_ipv6 { twin.into() } else { octets.into() }
 }
 
-/// A line for `ip`, and the same for the twins of its addresses.
+/// Returns a command line for `ip`, followed by its IPv6 counterpart.
 fn both(line: &str) -> String {
     let twin = |word: &str| match word.split_once('/') {
         Some((net, bits)) => format!("fd00::{net}/{}", bits.parse::<u8>().unwrap_or(32) + 96),
@@ -57,7 +57,7 @@ pub struct Net {
 }
 
 impl Net {
-    /// Makes them.
+    /// Creates and connects the namespaces.
     pub fn new() -> Result<Net> {
         let host = |label: &str| {
             let set = |(path, value): &(&str, &str)| {
@@ -102,8 +102,8 @@ impl Net {
         &self.servers[usize::from(n) - 1]
     }
 
-    /// The kernel's own ends of tunnels on the servers, where it has them. All take IP in IP of both families and GUE; the second
-    /// takes GRE only with a checksum, the others only without.
+    /// Creates the kernel's tunnel endpoints on the servers, which needs a kernel that supports them. All servers accept GUE and
+    /// IP-in-IP for both address families. The second accepts GRE only with a checksum, and the others only without.
     pub fn end_tunnels(&self) -> Result<()> {
         for n in 1..=SERVERS {
             let checksum = if n == 2 { " icsum" } else { "" };
@@ -118,8 +118,8 @@ impl Net {
         Ok(())
     }
 
-    /// On a busy machine a segment is sent twice, and the second may meet a socket that is closed. The reset would cut its
-    /// connection's time at the director short, so clients and servers send none.
+    /// Stops clients and servers from sending resets. On a busy host, a retransmitted segment may reach a closed socket, and the
+    /// reset would shorten the connection's timeout at the director.
     pub fn send_no_resets(&self) -> Result<()> {
         let table =
             "table inet calm { chain out { type filter hook output priority 0; tcp flags rst drop; }; }";
@@ -127,7 +127,7 @@ impl Net {
         self.endpoints().try_for_each(|host| host.inside(nft).map(drop))
     }
 
-    /// What XDP needs of the other end of a veth: finished checksums, and a queue for what is redirected to it.
+    /// Configures the veth peers as XDP requires: with complete checksums, and a queue for redirected frames.
     pub fn suit_xdp(&self) -> Result<()> {
         let ethtool =
             || Run::new("ethtool").args(["-K", "eth0", "tx", "off", "gro", "on"]).limit(PATIENCE).success();

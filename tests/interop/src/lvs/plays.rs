@@ -1,4 +1,4 @@
-//! Services that get the same connections and changes on any director, and what is seen of them.
+//! Scenarios that apply the same connections and configuration changes to any director, and record the results.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,19 +12,20 @@ use super::director::{Director, Transcript};
 use super::net::{GUE_PORT, PATIENCE, address};
 use super::traffic::{PORT, Pair, Servers};
 
-/// Connections of each play of [`WAYS`], and the bytes that each sends: more than a tunnel takes at once.
+/// The number of connections in each scenario of [`WAYS`], and the bytes that each sends, which exceed a tunnel's MTU.
 const FEW: (u16, usize) = (12, 6000);
 
-/// A service: the options of `-A` with `-t`, `-u` or `-f` alone and `-6` after any of these; then the ways to its servers, in turn.
+/// A service: the options of `-A`, starting with a bare `-t`, `-u` or `-f` and optionally `-6`, and the forwarding methods that
+/// are assigned to its servers in rotation.
 type Play = (&'static str, &'static [&'static str]);
 
 const NAT: &[&str] = &["-m"];
 const ROUTE: &[&str] = &["-g"];
 
-/// The connections of so many plays are listed; a listing has those of all plays before it, too.
+/// Connections are listed only for this many scenarios, because each listing also contains those of all earlier ones.
 const LISTED: usize = 4;
 
-/// Each scheduler.
+/// Scenarios that cover every scheduler.
 pub const SCHEDULERS: &[Play] = &[
     ("-t -s wlc", NAT),
     ("-t -s lc", ROUTE),
@@ -48,11 +49,11 @@ pub const SCHEDULERS: &[Play] = &[
 
 const TUNNELS: &[&str] = &["-i", "-i --tun-type gre --tun-csum", "-i --tun-type gre", "-i --tun-type gue"];
 const CHECKSUMS: &[&str] = &["-i --tun-type gue --tun-csum", "-i --tun-type gue --tun-remcsum"];
-/// `other` stands for a server of the other family.
+/// `other` selects a server of the other address family.
 const MIXED: &[&str] =
     &["-i other", "-i other --tun-type gre --tun-csum", "-i other --tun-type gue --tun-csum"];
 
-/// Each way to a server.
+/// Scenarios that cover every forwarding method.
 pub const WAYS: &[Play] = &[
     ("-t -s wrr", NAT),
     ("-t -s wlc -p", ROUTE),
@@ -70,17 +71,17 @@ pub const WAYS: &[Play] = &[
     ("-u -s rr", NAT),
 ];
 
-/// A play while it runs.
+/// A running scenario.
 struct Stage<'a> {
     director: &'a Director,
     servers: &'a Servers,
     play: Play,
-    /// Its place among the plays, from 1 on: its mark, and a part of its addresses.
+    /// The scenario's number, from 1. It is used as the firewall mark and as part of the addresses.
     number: u8,
     random: u64,
     held: Vec<Pair>,
     opened: u16,
-    /// The server of each connection, a line for so many.
+    /// The server of each connection, with 50 connections per line.
     seen: String,
 }
 
@@ -107,7 +108,7 @@ impl Stage<'_> {
         }
     }
 
-    /// `-a`, `-e` or `-d` for each server, with more options.
+    /// Returns an `-a`, `-e` or `-d` line for each change, with its additional options.
     fn lines(&self, changes: &[(&str, u8, &str)]) -> String {
         let line = |(command, n, options): &(&str, u8, &str)| {
             let way = self.play.1[usize::from(n - 1) % self.play.1.len()];
@@ -127,7 +128,7 @@ impl Stage<'_> {
         self.director.ask("-R", &self.lines(changes)).map(drop)
     }
 
-    /// The lines that make its service. One that will have changes gets its fourth server later.
+    /// Returns the lines that create the service. If `has_changes` is true, the fourth server is added later.
     fn beginning(&self, has_changes: bool) -> String {
         let options: Vec<&str> = self.play.0.split(' ').skip(1).filter(|word| *word != "-6").collect();
         let servers = if has_changes {
@@ -138,7 +139,7 @@ impl Stage<'_> {
         format!("-A {} {}\n{servers}", self.key(), options.join(" "))
     }
 
-    /// Of TCP, about a third stays open.
+    /// Opens `count` connections. About a third of the TCP connections stay open.
     fn connections(&mut self, count: u16, bytes: usize) -> Result<()> {
         for _ in 0..count {
             let net = if self.play.1 == NAT { 8 } else { 7 };
@@ -180,7 +181,7 @@ impl Stage<'_> {
         let (high, low) = (format!("-w 9 -x {}", part + part / 8), format!("-w 6 -x {} -y 3", part / 2));
         self.change(&[("-e", 1, &high), ("-e", 2, &low)])?;
         self.connections(part, 0)?;
-        // Ours lets a template go sooner than ip_vs where its server has weight 0.
+        // Plinth expires a persistence template sooner than ip_vs if its server has weight 0.
         self.change(&[
             ("-e", 1, "-w 40"),
             ("-e", 2, "-w 25"),
@@ -194,7 +195,8 @@ impl Stage<'_> {
         self.connections(count - 4 * part, 0)
     }
 
-    /// How many rows of `-c` have each state and server, and a digest of all. A template of ours is never ASSURED.
+    /// Summarises the `-c` listing as row counts by state and server, and a digest of all rows. Plinth's templates are never
+    /// ASSURED.
     fn listed(&self) -> Result<String> {
         let listing = self.director.ask("-Lnc", "")?.replace("ASSURED", "NONE");
         let is_own = |client: &str| match client.parse().map(|client: SocketAddr| client.ip()) {
@@ -207,7 +209,7 @@ impl Stage<'_> {
             .filter(|row| row.len() == 6 && is_own(row[3]))
             .map(|r| [r[0], r[2], r[5], r[3], r[4]])
             .collect();
-        // ip_vs keeps a template of the server that is removed beside the one that takes its place.
+        // ip_vs keeps the removed server's template alongside its replacement.
         let removed = address([10, 9, 4, 2], self.has("-6")).to_string();
         rows.retain(|row| row[1] != "NONE" || !row[2].contains(&removed));
         ensure!(!rows.is_empty(), "no connection is listed");
@@ -219,7 +221,7 @@ impl Stage<'_> {
         Ok(format!("{counts}first {:?}\nall {:x}", rows[0], digest.finish()))
     }
 
-    /// ip_vs sums its counters every other second.
+    /// Waits for the counters and returns them. ip_vs sums them only every two seconds.
     fn counted(&self) -> Result<String> {
         let answered = self.seen.chars().filter(char::is_ascii_digit).count().to_string();
         let line = format!("-Ln {} --stats --exact", self.key());
@@ -231,7 +233,7 @@ impl Stage<'_> {
             Ok((packets == Some(&answered)).then_some(()))
         });
         summed.context(said)?;
-        // The servers' sums may be later than the service's.
+        // Query again, because the servers' sums may be updated after the service's.
         self.director.ask(&line, "")
     }
 
@@ -252,7 +254,8 @@ impl Stage<'_> {
     }
 }
 
-/// Plays them with so many connections and changes in between; or with a few that carry data.
+/// Runs the scenarios with `count` connections and interleaved changes, or with a few connections that carry data if `count` is
+/// `None`.
 pub fn play(director: &Director, plays: &[Play], count: Option<u16>) -> Result<Transcript> {
     let most = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most })?;

@@ -1,4 +1,5 @@
-//! Real connections, one after the other, with both ends in one hand: whatever a step sends has passed the director before the next.
+//! Makes real connections one at a time. One thread controls both ends, so each step's packets have passed the director before
+//! the next step.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -12,13 +13,13 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, connect, socket_
 
 use super::net::{Net, SERVERS};
 
-/// Of all real servers.
+/// The port of all real servers.
 pub const PORT: u16 = 80;
 const PATIENCE: Duration = Duration::from_secs(20);
-/// A refusal that comes while `connect` runs wakes nobody.
+/// The poll interval. A refusal that arrives during `connect` causes no wakeup.
 const LOOK: Timespec = Timespec { tv_sec: 0, tv_nsec: 2_000_000 };
 
-/// The sockets of the real servers. Clients are made in the network of the calling thread.
+/// The sockets of the real servers. Clients are created in the calling thread's network namespace.
 pub struct Servers {
     tcp: Vec<TcpListener>,
     udp: Vec<UdpSocket>,
@@ -26,19 +27,19 @@ pub struct Servers {
 
 /// Both ends of a connection.
 pub struct Pair {
-    /// Which server has it.
+    /// The number of the server that accepted the connection.
     pub server: u8,
     ends: [TcpStream; 2],
 }
 
-/// The first that can be read, within a moment.
+/// Polls briefly and returns the index of the first readable socket.
 fn ready(sockets: &[impl AsFd]) -> Result<Option<usize>> {
     let mut all: Vec<PollFd<'_>> = sockets.iter().map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
     rustix::io::retry_on_intr(|| poll(&mut all, Some(&LOOK)))?;
     Ok(all.iter().position(|one| !one.revents().is_empty()))
 }
 
-/// The server that has heard of a client; none where that was refused.
+/// Returns the index of the server that the client reached, or `None` if the client was refused.
 fn hearer(
     sockets: &[impl AsFd],
     error: impl Fn() -> std::io::Result<Option<std::io::Error>>,
@@ -58,7 +59,7 @@ fn hearer(
 }
 
 impl Servers {
-    /// Listens.
+    /// Opens the listening sockets of all servers.
     pub fn start(net: &Net) -> Result<Servers> {
         let any = (Ipv6Addr::UNSPECIFIED, PORT);
         let both = |n| net.server(n).inside(|| Ok((TcpListener::bind(any)?, UdpSocket::bind(any)?)));
@@ -66,7 +67,7 @@ impl Servers {
         Ok(Servers { tcp, udp })
     }
 
-    /// A connection; none where it is refused.
+    /// Opens a connection. Returns `None` if it is refused.
     pub fn connect(&self, from: SocketAddr, to: SocketAddr) -> Result<Option<Pair>> {
         let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let socket =
@@ -91,7 +92,7 @@ impl Servers {
         Ok(Some(Pair { server: n as u8 + 1, ends: [client, server] }))
     }
 
-    /// A datagram and its answer; who gave that, none where it is refused.
+    /// Sends a datagram and its reply. Returns the number of the server, or `None` if the datagram is refused.
     pub fn ask(&self, from: SocketAddr, to: SocketAddr) -> Result<Option<u8>> {
         let (client, mut bytes) = (UdpSocket::bind(from)?, [0; 64]);
         client.connect(to)?;
@@ -107,7 +108,7 @@ impl Servers {
 }
 
 impl Pair {
-    /// Sends so many bytes each way; no more than a socket holds.
+    /// Sends `bytes` bytes in each direction. They must fit in a socket buffer.
     pub fn exchange(&mut self, bytes: usize) -> Result<()> {
         let sent: Vec<u8> = (0..bytes).map(|n| (n % 251) as u8).collect();
         for (from, to) in [(0, 1), (1, 0)] {
@@ -121,7 +122,7 @@ impl Pair {
         Ok(())
     }
 
-    /// Ends it; the server begins that, or the client.
+    /// Closes the connection, starting with the server if `server_first` is true.
     pub fn close(mut self, server_first: bool) -> Result<()> {
         for (from, to) in if server_first { [(1, 0), (0, 1)] } else { [(0, 1), (1, 0)] } {
             self.ends[from].shutdown(Shutdown::Write)?;

@@ -1,5 +1,5 @@
-//! The image of packaging/container, built and run by buildah in a chroot, on a Debian of our own making: that needs no engine and
-//! no registry. Capabilities and seccomp are those of Podman's containers.
+//! Tests the image in packaging/container. buildah builds and runs it in a chroot, on a locally built Debian, so no container
+//! engine or registry is needed. Capabilities and seccomp match those of Podman's containers.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ const DEFAULT_PROFILE: &str = "/usr/share/containers/seccomp.json";
 const IQN: &str = "iqn.2026-11.org.plinth.package:container";
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// The image with its storage, and the machine that it runs on.
+/// The image, its storage, and the network namespace that it runs in.
 struct Container {
     dir: PathBuf,
     namespace: String,
@@ -61,13 +61,14 @@ impl Container {
             self.buildah()
                 .args(["from", "--pull-never", &option, "--name", name, "localhost/plinth"])
                 .success()?;
-            // buildah would mount a folder of its own there, and not ours.
+            // Otherwise buildah would mount its own directory there instead of the test's.
             self.buildah().args(["config", "--volume=/var/lib/plinth-", name]).success()?;
         }
         Ok(())
     }
 
-    /// A command in the container of that name, with the volumes of docs/how-to/run-in-container.md and no capability.
+    /// Builds a command that runs in the container `name`, with the volumes from docs/how-to/run-in-container.md and no
+    /// capabilities.
     fn command(&self, name: &str) -> Run {
         let volumes = [
             ("state", "/var/lib/plinth"),
@@ -92,7 +93,7 @@ impl Container {
     }
 }
 
-/// buildah hands SIGTERM on, and leaves the daemon behind if it is killed.
+/// A running container. It is stopped with SIGTERM, which buildah forwards. Killing buildah would leave the daemon running.
 struct Running(Guard);
 
 impl Drop for Running {
@@ -145,7 +146,7 @@ pub fn run(base: &Path, job: &Path, scratch: &Path) -> Result<()> {
 
     ensure!(dir.join("state/instance-id").exists(), "the target keeps nothing in its volume");
 
-    // One of two nodes has quorum by the witness's vote alone.
+    // One of two nodes has quorum only with the witness's vote.
     let [stays, mut dies] = nodes;
     let has_votes = |votes: u32| {
         let said = || stays.command("cman_tool").arg("status").output().map(|said| said.text());
@@ -159,7 +160,7 @@ pub fn run(base: &Path, job: &Path, scratch: &Path) -> Result<()> {
     has_votes(2)
 }
 
-/// Two nodes whose witness is the container, which gets their key.
+/// Starts two nodes that use the container as their witness, and gives the container their cluster key.
 fn cluster(star: &Star, programs: &Programs, dir: &Path) -> Result<[Node; 2]> {
     let [one, two, witness] = [Host(1), Host(2), STORAGE].map(|host| host.address().to_string());
     let made = dir.join("made");

@@ -1,4 +1,4 @@
-//! Small Debians of this machine's release and from its archive: made once and kept in the user's cache.
+//! Small Debian systems, built from this host's release and archive and cached in the user's cache directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,17 +9,17 @@ use testkit::command::Run;
 
 use crate::{cache, packages};
 
-/// Raised when they are made in another way.
+/// Increment this when the way the systems are built changes.
 const VERSION: u32 = 4;
-/// The packages that ours stands for.
+/// The packages that Plinth's package replaces.
 pub const OTHERS: &str =
     "lvm2 drbd-utils gfs2-utils ipvsadm keepalived pacemaker-cli-utils pcs crmsh tgt open-iscsi";
 const WHOLE: &str = "systemd,systemd-sysv,udev,kmod,procps,iproute2,e2fsprogs,bash-completion,rpm";
-/// What scripts of packages call.
+/// The packages that maintainer scripts need.
 const BARE: &str = "bash dash coreutils dpkg grep sed mawk gzip findutils diffutils passwd base-passwd libc-bin init-system-helpers rpm";
 const LONG: Duration = Duration::from_secs(1200);
 
-/// What `make` puts into a folder, by the archive and the release, unless that is there.
+/// Returns the cached system `kind`. If it is missing, `make` builds it from the archive and the release.
 fn kept(kind: &str, make: fn(&Path, &str, &str) -> Result<()>) -> Result<PathBuf> {
     let (archive, release) = archive()?;
     cache::entry(
@@ -29,14 +29,14 @@ fn kept(kind: &str, make: fn(&Path, &str, &str) -> Result<()>) -> Result<PathBuf
     )
 }
 
-/// One that boots, with systemd. Its apt has [`OTHERS`] with all that they need.
+/// Returns a bootable system with systemd. Its apt cache contains [`OTHERS`] and their dependencies.
 pub fn whole() -> Result<PathBuf> {
     kept("whole", |root, archive, release| {
         packages::require(&[("debootstrap", "debootstrap")])?;
         let words = ["--variant=minbase", &format!("--include={WHOLE}"), release];
         Run::online("debootstrap").args(words).arg(root).arg(archive).limit(LONG).success()?;
         for file in ["etc/resolv.conf", "etc/hosts"] {
-            // The guest has no use for them, apt in here has.
+            // The guest does not need these files, but apt in the chroot does.
             fs::copy(Path::new("/").join(file), root.join(file)).with_context(|| file.to_owned())?;
         }
         let fetch = "apt-get install -qq -y --no-install-recommends --download-only";
@@ -45,19 +45,20 @@ pub fn whole() -> Result<PathBuf> {
     })
 }
 
-/// One that is made in seconds: a few packages are unpacked, and none is set up. It has the files of [`OTHERS`] alone.
+/// Returns a system that builds in seconds, because a few packages are unpacked and none is configured. It contains the files of
+/// [`OTHERS`], without their dependencies.
 pub fn bare() -> Result<PathBuf> {
     kept("bare", |root, _, _| {
         let make = || {
             let script = Run::online("sh").args(["-ec", include_str!("../../guest/package/bare.sh")]);
             script.env("root", root).env("bare", BARE).env("others", OTHERS).limit(LONG).success().map(drop)
         };
-        // The lists may name files that the archive has no longer.
+        // The package lists may name files that are no longer in the archive.
         make().or_else(|_| packages::update().and_then(|()| make()))
     })
 }
 
-/// A file system in the file `to`, with all that is in `dir`.
+/// Creates a file system image `to` with the contents of `dir`.
 pub fn image(dir: &Path, to: &Path, size: &str) -> Result<()> {
     packages::require(&[("e2fsprogs", "mke2fs")])?;
     Run::new("mke2fs")
@@ -69,7 +70,7 @@ pub fn image(dir: &Path, to: &Path, size: &str) -> Result<()> {
         .map(drop)
 }
 
-/// Where this machine has its own release from, and that release's name.
+/// Returns the URI of this host's Debian archive and the name of its release.
 fn archive() -> Result<(String, String)> {
     let system = std::fs::read_to_string("/etc/os-release").context("/etc/os-release")?;
     let release = system.lines().find_map(|l| l.strip_prefix("VERSION_CODENAME="));

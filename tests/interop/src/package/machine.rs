@@ -1,4 +1,5 @@
-//! A guest with systemd, started twice. The host has its iSCSI disks and its replica's peer, and writes to its target.
+//! Tests the package in a systemd guest that is booted twice. The host provides the guest's iSCSI disks and its replica's peer,
+//! and writes to the guest's target.
 
 use std::fs;
 use std::path::Path;
@@ -16,13 +17,13 @@ use crate::target::{Kind, Lun, Options, Programs, Target, free_port, sparse_file
 
 const IQN: &str = "iqn.2026-11.org.plinth.package:host";
 const GUESTS_IQN: &str = "iqn.2026-11.org.plinth.package:guest";
-/// Of each start; it is emulated, and the host may be busy.
+/// The maximum lifetime of each boot. The guest is emulated, and the host may be busy.
 const LIFE: Duration = Duration::from_secs(1800);
 const BLOCK: usize = 4096;
-/// Of the guest's unit.
+/// The number of blocks in the guest's LUN.
 const BLOCKS: usize = 4096;
 
-/// drbd.conf; each side sees the other one at an address of qemu's.
+/// Returns drbd.conf. Each side reaches the other at an address that QEMU provides.
 fn configuration(host: &str, disk: &Path, [hosts, guests]: [String; 2]) -> String {
     format!(
         "global {{ usage-count no; }}\nresource r0 {{\n device minor 0; meta-disk internal;\n net {{ connect-int 1; ping-timeout 100; }}\n \
@@ -85,7 +86,7 @@ pub fn run(system: &Path, job: &Path, dir: &Path, logs: &Path) -> Result<()> {
     guest.finish()
 }
 
-/// A session to the guest's target is written to while the package is upgraded.
+/// Writes through a session to the guest's target while the package is upgraded.
 fn through_the_upgrade(guest: &mut Guest, peer: &Node, portal: &str) -> Result<()> {
     guest.mark("log in", LIFE)?;
     peer.record(GUESTS_IQN, portal, &[])?;
@@ -117,7 +118,7 @@ fn block(number: usize) -> String {
     format!("{number:08}").repeat(BLOCK / 8)
 }
 
-/// Block after block; how many.
+/// Writes blocks sequentially until told to stop. Returns the number written.
 fn write_until(device: &Path, ended: &Receiver<()>) -> Result<usize> {
     for number in 0..BLOCKS {
         let pause = ended.recv_timeout(Duration::from_millis(200));
@@ -131,7 +132,7 @@ fn write_until(device: &Path, ended: &Receiver<()>) -> Result<usize> {
     Ok(BLOCKS)
 }
 
-/// The ext4 in this file needs no recovery, and has what was written last.
+/// Checks that the ext4 in `disk` needs no recovery and contains the last data written.
 fn was_unmounted(disk: &Path) -> Result<()> {
     let ask = |request| Run::new("debugfs").args(["-R", request]).arg(disk).success().map(|said| said.stdout);
     let (features, last) = (ask("features")?, ask("cat last")?);

@@ -1,5 +1,6 @@
-//! Our packages as a person uses them. In a chroot: beside those that they stand for, upgraded, purged. The container image. In a
-//! Debian guest with systemd: upgrades under load, a shutdown and a start with everything running.
+//! Tests Plinth's packages as users use them. In a chroot, they are installed alongside the packages that they replace, upgraded
+//! and purged. The container image is built and run. A Debian guest with systemd tests upgrades under load, and a shutdown and
+//! boot with everything running.
 
 mod container;
 mod debian;
@@ -18,10 +19,11 @@ use crate::target::{built_program, our_binary, tail};
 
 const LIBRARY: &str =
     concat!(include_str!("../../guest/lib.sh"), include_str!("../../guest/package/common.sh"));
-/// Of what takes seconds on an idle machine.
+/// The timeout for steps that take seconds on an idle host.
 const LIMIT: Duration = Duration::from_secs(900);
 
-/// Runs /job/script in what lies over the folder `$1` in memory, at `$2`, with the packages of `$3`.
+/// Mounts an in-memory overlay of the directory `$1` at `$2`, with the packages of `$3` in /job, and runs the script `$4`
+/// chrooted into it.
 const CHROOT: &str = r#"mount -t tmpfs tmpfs "$2"; cd "$2"; mkdir upper work root
 mount -t overlay overlay -o "lowerdir=$1,upperdir=upper,workdir=work" root; cd root
 mkdir -p job; mount --bind -o ro "$3" job; mount -t proc proc proc; mount -t tmpfs tmpfs dev
@@ -69,7 +71,7 @@ fn in_chroot(is_whole: bool, job: &Path, dir: &Path, script: &str) -> Result<()>
     Ok(())
 }
 
-/// first.deb, second.deb, first.rpm and second.rpm of our binary in `job`, by the program that makes them for everybody.
+/// Packages the Plinth binary as first.deb, second.deb, first.rpm and second.rpm in `job`, using the release packaging tool.
 fn pack(dir: &Path, job: &Path) -> Result<()> {
     let packer = built_program("plinth-package")?;
     let program = dir.join("plinth");

@@ -1,4 +1,4 @@
-//! Two routers and a client around a switch, a network namespace each.
+//! Two routers and a client on a switch, each in its own network namespace.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
@@ -8,11 +8,11 @@ use interfaces::Kernel;
 use testkit::netns::Namespace;
 use testkit::wait::until;
 
-/// Far more than anything takes.
+/// A timeout far longer than any step takes.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 const PORT: u16 = 7;
 
-/// A router, with the last number of its address.
+/// A router. The value is the last number of its address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
     Ours = 1,
@@ -58,7 +58,7 @@ impl Lan {
             Ok(Machine { side, kernel, listener, namespace })
         };
         let (routers, client) = ([machine(Side::Ours)?, machine(Side::Stock)?], plug(3)?);
-        // It never doubts a neighbour: only what it is told leads it elsewhere.
+        // The client never revalidates a neighbour, so only an announcement can redirect it.
         let trust =
             |table| format!("ntable change name {table} dev eth0 base_reachable 900000 delay_probe 900000\n");
         client.ip(&["arp_cache", "ndisc_cache"].map(trust).concat())?;
@@ -69,7 +69,7 @@ impl Lan {
         self.routers[side as usize - 1].namespace.name()
     }
 
-    /// From now on the switch drops what any of these nftables matches fits.
+    /// Makes the switch drop all packets that match any of these nftables expressions.
     pub fn lose(&self, matches: &[&str]) -> Result<()> {
         let rules: String = matches.iter().map(|one| format!("{one} drop; ")).collect();
         let all = format!(
@@ -78,12 +78,12 @@ impl Lan {
         self.switch.command("nft").args(["-f", "-"]).input(&all).success().map(drop)
     }
 
-    /// Plugs a router's cable in, or pulls it.
+    /// Connects or disconnects a router's link.
     pub fn cable(&self, side: Side, is_plugged: bool) -> Result<()> {
         self.switch.set_link(&format!("port{}", side as u8), is_plugged)
     }
 
-    /// Who has the address.
+    /// Returns the routers that have the address.
     pub fn owners(&self, vip: IpAddr) -> Result<Vec<Side>> {
         let mut owners = Vec::new();
         for router in &self.routers {
@@ -100,7 +100,7 @@ impl Lan {
         )
     }
 
-    /// Whom the client reaches by the address.
+    /// Returns the router that the client reaches at the address.
     pub fn reached(&self, vip: IpAddr, limit: Duration) -> Result<Option<Side>> {
         let connect = || Ok(TcpStream::connect_timeout(&SocketAddr::new(vip, PORT), limit).ok());
         let Some(stream) = self.client.inside(connect)? else { return Ok(None) };
@@ -118,7 +118,7 @@ impl Lan {
         })
     }
 
-    /// Until one alone has the address, and the client knows.
+    /// Waits until only `side` has the address and the client reaches it.
     pub fn until_served_by(&self, vip: IpAddr, side: Side) -> Result<()> {
         self.until_owners(vip, &[side])?;
         self.until_reached(vip, side)

@@ -1,4 +1,4 @@
-//! Our VRRP with Debian's keepalived as the other router, from the same sort of file.
+//! Tests Plinth's VRRP with Debian's keepalived as the other router. Both use the same configuration format.
 
 mod lan;
 mod pair;
@@ -19,9 +19,9 @@ use crate::round::Round;
 const V4: &str = "10.9.0.100";
 const V6: &str = "fd09::100";
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 100));
-/// For cases that only wait for what is to come.
+/// Timing for cases that only wait for expected events.
 const FAST: &str = "version 3; advert_int 0.2";
-/// For those in which nothing may move, however busy the machine is.
+/// Timing for cases in which the address must not move, even on a busy host.
 const STEADY: &str = "version 3; advert_int 1";
 const PASSWORD: &str = "authentication {; auth_type PASS; auth_pass longer-than-eight; }";
 const ADVERTS: &str = "ip protocol 112";
@@ -59,7 +59,7 @@ fn unicast(network: &str) -> String {
     format!("unicast_src_ip {network}OWN; check_unicast_src; unicast_peer {{; {network}PEER; }}")
 }
 
-/// In `more`, lines end with `;`.
+/// Returns a `vrrp_instance` block. In `more`, `;` separates lines.
 fn instance(id: u8, vip: &str, priority: u8, more: &str) -> String {
     let lines = format!(
         "vrrp_instance V{id} {{; state BACKUP; interface eth0; virtual_router_id {id}; priority {priority}; {more}; \
@@ -157,16 +157,16 @@ fn filtered(pair: &mut Pair) -> Result<()> {
     pair.lan.until_reached(VIP, Ours).context("the other's announcement is answered")
 }
 
-/// The one that is to lose has announced last, unseen by the other. Nothing is announced again by time alone.
+/// Heals a partition in which the losing router announced last, unseen by the winner. Periodic announcements are disabled.
 fn heals(pair: &mut Pair) -> Result<()> {
     let more = format!("{FAST}; garp_master_delay 0; garp_lower_prio_delay 0; garp_master_refresh 3600");
-    // Without this, keepalived gives way in silence.
+    // Without this option, keepalived steps down without sending an advert.
     pair.stock(&file(100, &format!("{more}; higher_prio_send_advert true")))?;
     let rounds: [(u8, Side, Side); 2] = [(150, Ours, Stock), (50, Stock, Ours)];
     for (priority, winner, loser) in rounds {
         pair.ours(&file(priority, &more))?;
         for _ in 0..2 {
-            // A round of the winner that was put off may come after the loser's: then it is cut again.
+            // A delayed announcement from the winner may arrive after the loser's. In that case, partition again.
             until(PATIENCE, "the client follows the one that is to lose", || {
                 pair.lan.until_served_by(VIP, winner)?;
                 pair.lan.lose(&["iifname port1 oifname port2", "iifname port2 oifname port1"])?;

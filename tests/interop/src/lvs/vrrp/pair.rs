@@ -1,4 +1,4 @@
-//! Our daemon and Debian's keepalived, each with a keepalived.conf.
+//! Plinth's daemon and Debian's keepalived, each with its own keepalived.conf.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::node::Node;
 use crate::packages::{libraries, unpacked};
 use crate::target::{Kind, Programs, tail};
 
-/// Where Debian's is unpacked.
+/// Returns the directory in which Debian's keepalived is unpacked.
 pub fn keepalived() -> Result<PathBuf> {
     unpacked(&["keepalived"], |root| Ok(stock(root)?.arg("--version").output().is_ok_and(|said| said.ok())))
 }
@@ -28,7 +28,7 @@ pub fn signal(pid: u32, signal: Signal) -> Result<()> {
     Ok(kill_process(Pid::from_raw(pid.try_into()?).context("a process id")?, signal)?)
 }
 
-/// A keepalived that runs; it has a child, which it ends when it is asked to.
+/// A running keepalived. It is stopped with SIGTERM, so that it also stops its child process.
 struct Stock(Guard);
 
 impl Drop for Stock {
@@ -48,7 +48,7 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// Neither has a file yet.
+    /// Creates the network and starts Plinth's daemon. Neither router is configured yet.
     pub fn make(unpacked: &Path) -> Result<Pair> {
         let (folder, lan) = (tempfile::Builder::new().prefix("plinth-vrrp-").tempdir()?, Lan::make()?);
         let programs = Programs::locate(Kind::Ours, folder.path())?;
@@ -60,7 +60,7 @@ impl Pair {
         self.folder.path().join(name)
     }
 
-    /// Ours reads this, in place of what it had.
+    /// Replaces Plinth's configuration with `text`.
     pub fn ours(&self, text: &str) -> Result<()> {
         let path = self.path("keepalived.conf");
         let is_new = !path.exists();
@@ -69,7 +69,7 @@ impl Pair {
         if is_new { command.arg("use").arg(&path) } else { command.arg("reload") }.success().map(drop)
     }
 
-    /// The stock one is started with this.
+    /// Starts or restarts keepalived with the configuration `text`.
     pub fn stock(&mut self, text: &str) -> Result<()> {
         self.stop_stock();
         std::fs::write(self.path("stock.conf"), text)?;
@@ -90,7 +90,7 @@ impl Pair {
         Ok(serde_json::from_value(serde_json::from_str::<serde_json::Value>(&said)?["routers"].take())?)
     }
 
-    /// Our first instance, once it is so.
+    /// Waits until Plinth's first VRRP instance satisfies `holds`, and returns its state.
     pub fn until(&self, what: &str, holds: impl Fn(&View) -> bool) -> Result<View> {
         until(PATIENCE, what, || {
             std::thread::sleep(Duration::from_millis(200));
@@ -98,7 +98,7 @@ impl Pair {
         })
     }
 
-    /// Lines of our log with these words.
+    /// Counts the lines in Plinth's log that contain `words`.
     pub fn logged(&self, words: &str) -> Result<usize> {
         Ok(std::fs::read_to_string(self.node.log())?.lines().filter(|line| line.contains(words)).count())
     }
