@@ -1,4 +1,4 @@
-//! Patterns that tell each block of a device from each other one, written and read around the machine's page cache.
+//! Data patterns that make every block of a device unique. They are written and read with direct I/O, bypassing the page cache.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -10,12 +10,12 @@ use base::Entropy;
 use base::random::SeededRandom;
 use rustix::fs::OFlags;
 
-/// What is written at once.
+/// The size of each write.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Each has its number and the pattern's in it. Also what direct IO is aligned to.
+/// The block size. Each block contains its own number and the pattern's seed. This is also the alignment for direct I/O.
 const BLOCK_BYTES: usize = 4096;
 
-/// A buffer that direct IO takes.
+/// A buffer aligned for direct I/O.
 struct Chunk {
     bytes: Vec<u8>,
     from: usize,
@@ -33,14 +33,14 @@ impl Chunk {
     }
 }
 
-/// A pattern; those of different seeds have no block in common.
+/// A data pattern. Patterns with different seeds have no block in common.
 pub struct Pattern {
     seed: u64,
     chunk: Chunk,
 }
 
 impl Pattern {
-    /// The pattern of that seed.
+    /// Creates the pattern for `seed`.
     pub fn new(seed: u64) -> Self {
         let mut chunk = Chunk::new();
         let mut state = 0x9e37_79b9_7f4a_7c15_u64;
@@ -51,7 +51,7 @@ impl Pattern {
         Self { seed, chunk }
     }
 
-    /// The chunk of that number.
+    /// Returns the contents of chunk `number`.
     fn chunk(&mut self, number: u64) -> &mut [u8] {
         let first = number * (CHUNK_BYTES / BLOCK_BYTES) as u64;
         for (block, at) in self.chunk.get().chunks_exact_mut(BLOCK_BYTES).zip(first..) {
@@ -61,7 +61,7 @@ impl Pattern {
         self.chunk.get()
     }
 
-    /// Writes it over the first `mib` MiB of `device`, and syncs them.
+    /// Writes the pattern to the first `mib` MiB of `device` and syncs it.
     pub fn write(&mut self, device: &Path, mib: u64) -> Result<()> {
         let mut file = open(device, true)?;
         for number in 0..mib {
@@ -70,7 +70,7 @@ impl Pattern {
         file.sync_all().context("syncing")
     }
 
-    /// Demands that it is there.
+    /// Checks that the first `mib` MiB of `device` contain the pattern.
     pub fn compare(&mut self, device: &Path, mib: u64) -> Result<()> {
         let mut file = open(device, false)?;
         let mut read = Chunk::new();
@@ -82,7 +82,7 @@ impl Pattern {
     }
 }
 
-/// Writes `count` times, a block or a part of one or several at a time, anywhere in the first `blocks`.
+/// Issues `count` writes at random offsets in the first `blocks` blocks. Each covers part of a block, one block or several.
 pub fn scatter(device: &Path, seed: u64, count: u32, blocks: u64) -> Result<()> {
     let mut random = SeededRandom::new(seed);
     let file = File::options().write(true).open(device)?;
@@ -98,7 +98,7 @@ pub fn scatter(device: &Path, seed: u64, count: u32, blocks: u64) -> Result<()> 
     file.sync_all().with_context(|| format!("{} cannot be flushed", device.display()))
 }
 
-/// Demands that the first `mib` MiB of `device` are zeroes.
+/// Checks that the first `mib` MiB of `device` are zero.
 pub fn zeroes(device: &Path, mib: u64) -> Result<()> {
     let mut file = open(device, false)?;
     let (none, mut read) = (vec![0; CHUNK_BYTES], Chunk::new());
@@ -109,7 +109,7 @@ pub fn zeroes(device: &Path, mib: u64) -> Result<()> {
     Ok(())
 }
 
-/// The bytes of a block device.
+/// Returns the size of a block device in bytes.
 pub fn size(device: &Path) -> Result<u64> {
     Ok(File::open(device).with_context(|| format!("opening {}", device.display()))?.seek(SeekFrom::End(0))?)
 }
@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn what_is_written_is_found_and_a_moved_block_is_noticed() {
-        // Not in /tmp: that may be a tmpfs without direct IO.
+        // Avoid /tmp, which may be a tmpfs without direct I/O.
         let program = std::env::current_exe().expect("the test program's path");
         let dir = tempfile::tempdir_in(program.parent().expect("the build directory")).expect("a folder");
         let path = dir.path().join("disk");

@@ -1,4 +1,5 @@
-//! `qemu-img` through qemu's iSCSI driver: convert to a LUN and back, compare, and see that compare can fail.
+//! Tests `qemu-img` through QEMU's iSCSI driver: converts an image to a LUN and back, compares them, and checks that the
+//! comparison can fail.
 
 use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -116,7 +117,7 @@ fn good(output: &Output) -> Result<()> {
     Ok(())
 }
 
-/// Data that differs from block to block, with holes between, so that both writing and zeroing are seen.
+/// Writes data that differs in every block, with holes in between, to test both writing and zeroing.
 fn write_pattern(path: &Path) -> Result<()> {
     let mut file = std::fs::File::create(path)?;
     file.set_len(SIZE_BYTES)?;

@@ -1,4 +1,4 @@
-//! An earlier release, built from the repository's own history and kept in the user's cache.
+//! Builds an earlier release from the repository's history and caches it in the user's cache directory.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::cache;
 
 const BUILD: Duration = Duration::from_secs(1800);
 
-/// The binary of the commit or tag `revision`.
+/// Returns the binary of the commit or tag `revision`, building it if necessary.
 pub fn binary(revision: &str) -> Result<PathBuf> {
     let git = || Run::new("git").dir(testkit::suite::repository());
     let commit = git().args(["rev-parse", "--verify", &format!("{revision}^{{commit}}")]).success();

@@ -1,5 +1,5 @@
-//! Machines around one switch: a network namespace each, with a cable of its own. The switch can lose what one of them sends to
-//! another, which no end of the cable notices.
+//! A star network: hosts in separate network namespaces, each linked to one switch. The switch can drop traffic from one host to
+//! another without affecting the link state.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -10,28 +10,28 @@ use testkit::netns::Namespace;
 
 use crate::packages;
 
-/// A machine, by the last number of its address.
+/// A host, identified by the last number of its address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Host(pub u8);
 
-/// The machine with the target.
+/// The host that runs the target.
 pub const STORAGE: Host = Host(100);
-/// A machine that belongs to nobody.
+/// A host that is not part of any cluster.
 pub const STRANGER: Host = Host(200);
 
 impl Host {
-    /// Its address.
+    /// Returns the host's address.
     pub fn address(self) -> Ipv4Addr {
         Ipv4Addr::new(10, 79, 0, self.0)
     }
 
-    /// Its port at the switch.
+    /// Returns the name of the host's switch port.
     fn port(self) -> String {
         format!("port{}", self.0)
     }
 }
 
-/// What the switch goes by: pairs of who sends and who is to get it.
+/// The switch's nftables rules. They drop traffic by source and destination pair, and by TCP port.
 const SWITCH: &str = "table bridge switch {
     set lost { type ipv4_addr . ipv4_addr; }
     set closed { type inet_service; }
@@ -43,14 +43,14 @@ const SWITCH: &str = "table bridge switch {
     }
 }";
 
-/// All of it; gone when dropped.
+/// The switch and its hosts. They are removed on drop.
 pub struct Star {
     switch: Namespace,
     hosts: BTreeMap<Host, Namespace>,
 }
 
 impl Star {
-    /// A switch with machines 1 to `members`, the storage and the stranger.
+    /// Creates a switch with hosts 1 to `members`, the storage host and the outside host.
     pub fn make(members: u8) -> Result<Self> {
         packages::require(&[("iproute2", "ip"), ("nftables", "nft")])?;
         let hosts = (1..=members).map(Host).chain([STORAGE, STRANGER]);
@@ -68,14 +68,14 @@ impl Star {
         namespace.add_addresses("eth0", &[format!("{}/24", host.address())])
     }
 
-    /// A machine's network is as after a boot: the same card and address, and nothing else of what it had.
+    /// Resets a host's network as a reboot would. Only its MAC and IP addresses stay the same.
     pub fn renew(&self, host: Host) -> Result<()> {
         self.switch.ip(&format!("link del {}", host.port()))?;
         self.hosts[&host].recreate()?;
         self.connect(host)
     }
 
-    /// The network namespace of a machine.
+    /// Returns the name of a host's network namespace.
     pub fn namespace(&self, host: Host) -> String {
         self.hosts[&host].name().to_owned()
     }
@@ -84,7 +84,7 @@ impl Star {
         self.switch.command("nft").arg(rules).success().map(drop)
     }
 
-    /// From now on exactly this is lost: what the first of a pair sends to the second. Changes at one moment for all.
+    /// Drops all traffic from the first host of each pair to the second. Atomically replaces the previous set of pairs.
     pub fn lose(&self, pairs: &[(Host, Host)]) -> Result<()> {
         let mut rules = String::from("flush set bridge switch lost");
         for (from, to) in pairs {
@@ -94,7 +94,7 @@ impl Star {
         self.nft(&rules)
     }
 
-    /// From now on exactly these TCP ports are closed between all machines: what is sent to them or by them is lost.
+    /// Drops all traffic to and from these TCP ports between all hosts. Replaces the previous set of ports.
     pub fn close(&self, ports: &[u16]) -> Result<()> {
         let mut rules = String::from("flush set bridge switch closed");
         for port in ports {
@@ -103,7 +103,7 @@ impl Star {
         self.nft(&rules)
     }
 
-    /// Pulls a machine's cable out of the switch, or puts it back.
+    /// Connects or disconnects a host's link to the switch.
     pub fn cable(&self, host: Host, plugged: bool) -> Result<()> {
         self.switch.set_link(&host.port(), plugged)
     }
@@ -113,23 +113,23 @@ impl Star {
         self.switch.ip(&format!("tuntap add {name} mode tap\nlink set {name} master switch up"))
     }
 
-    /// Runs `work` on a thread that has the network of a machine.
+    /// Runs `work` on a thread in a host's network namespace.
     pub fn inside<T: Send>(&self, host: Host, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         self.hosts[&host].inside(work)
     }
 
-    /// The same at the switch, where everything passes.
+    /// Runs `work` on a thread in the switch's network namespace, through which all traffic passes.
     pub fn at_switch<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         self.switch.inside(work)
     }
 }
 
-/// Everything between two groups, in both directions.
+/// Returns all pairs between two groups, in both directions.
 pub fn between(some: &[Host], others: &[Host]) -> Vec<(Host, Host)> {
     some.iter().flat_map(|&a| others.iter().flat_map(move |&b| [(a, b), (b, a)])).collect()
 }
 
-/// What anybody of `from` sends to anybody of `to`.
+/// Returns all pairs from a host in `from` to a host in `to`.
 pub fn one_way(from: &[Host], to: &[Host]) -> Vec<(Host, Host)> {
     from.iter().flat_map(|&a| to.iter().map(move |&b| (a, b))).collect()
 }

@@ -1,7 +1,8 @@
-//! An iSCSI target under test: stock tgtd or ours, on ports and a control socket of its own.
+//! An iSCSI target under test: stock tgtd or Plinth's, with its own ports and control socket.
 //!
-//! Stock tgtd forgets everything when it ends; ours is started with `--persist` where a test asks for it. What was configured
-//! is recorded here and replayed after a restart of a daemon that does not keep it, so that scenarios read the same for both.
+//! Stock tgtd loses its configuration when it exits. Plinth's is started with `--persist` if a test requests it. The
+//! configuration calls are recorded, and replayed after restarting a daemon that does not persist them, so that the same
+//! scenarios work for both.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -25,14 +26,14 @@ pub enum Kind {
 /// The programs of one implementation.
 #[derive(Clone, Debug)]
 pub struct Programs {
-    /// Which one it is.
+    /// The implementation.
     pub kind: Kind,
-    /// The folder with `tgtd`, `tgtadm` and `tgt-admin`.
+    /// The directory that contains `tgtd`, `tgtadm` and `tgt-admin`.
     pub dir: PathBuf,
 }
 
 impl Programs {
-    /// Finds (or, for stock tgt, installs) the programs. Links to our binary are made in `scratch`.
+    /// Locates the programs, installing stock tgt if necessary. Links to Plinth's binary are created in `scratch`.
     pub fn locate(kind: Kind, scratch: &Path) -> Result<Self> {
         match kind {
             Kind::Stock => {
@@ -43,7 +44,7 @@ impl Programs {
         }
     }
 
-    /// Those of a binary of ours, as links in the folder `links`.
+    /// Creates the programs of a Plinth binary as links in the directory `links`.
     pub fn of(binary: &Path, links: &Path) -> Result<Self> {
         std::fs::create_dir_all(links)?;
         Run::new(binary).arg("links").arg(links).success().context("plinth cannot make its links")?;
@@ -60,7 +61,7 @@ impl Programs {
     }
 }
 
-/// Our binary: `$PLINTH_BINARY`, or the one built beside this program.
+/// Returns the Plinth binary: `$PLINTH_BINARY`, or the one built alongside this program.
 pub fn our_binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("PLINTH_BINARY") {
         return Ok(PathBuf::from(path));
@@ -79,18 +80,18 @@ pub(crate) fn built_program(name: &str) -> Result<PathBuf> {
 /// How a daemon is started.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Where it listens. The first is given on its command line, the others are added.
+    /// The portals to listen on. The first is passed on the command line, and the others are added with tgtadm.
     pub portals: Vec<SocketAddr>,
-    /// Whether ours keeps its configuration over a restart.
+    /// Whether Plinth's daemon persists its configuration across a restart.
     pub persist: bool,
-    /// A network namespace to run it in.
+    /// A network namespace to run the daemon in.
     pub namespace: Option<String>,
     /// More arguments for the daemon.
     pub extra: Vec<String>,
 }
 
 impl Options {
-    /// On `count` free ports of 127.0.0.1.
+    /// Returns options with `count` free ports on 127.0.0.1.
     pub fn loopback(count: usize) -> Result<Self> {
         let portals = (0..count).map(|_| free_port()).collect();
         Ok(Self { portals, persist: false, namespace: None, extra: Vec::new() })
@@ -102,16 +103,16 @@ pub fn free_port() -> SocketAddr {
     (Ipv4Addr::LOCALHOST, testkit::ports::reserve_port()).into()
 }
 
-/// A logical unit to make.
+/// A logical unit to create.
 #[derive(Clone, Debug, Default)]
 pub struct Lun {
-    /// Its number.
+    /// The LUN number.
     pub number: u64,
-    /// The file behind it.
+    /// The backing file.
     pub path: PathBuf,
     /// `--blocksize`, if not the default.
     pub block_size: Option<u32>,
-    /// `--params` of an update after it is made.
+    /// The `--params` of an update that follows the creation.
     pub params: String,
 }
 
@@ -126,11 +127,11 @@ pub struct Target {
 }
 
 impl Target {
-    /// Starts a daemon whose files (socket, log, and our root) are in `dir`.
+    /// Starts a daemon whose socket, log and root directory are in `dir`.
     pub fn start(programs: &Programs, dir: &Path, options: Options) -> Result<Self> {
         std::fs::create_dir_all(dir.join("root"))?;
         let first = options.portals.first().context("a target needs a portal")?;
-        // Control ports are names here, not ports; a listening port's number is unique on this machine.
+        // A control port is only an identifier, not a real port. Derive it from the portal's port, which is unique on this host.
         let control = first.port() / 2;
         let mut target = Self {
             programs: programs.clone(),
@@ -163,7 +164,7 @@ impl Target {
         &self.options.portals
     }
 
-    /// The daemon's process.
+    /// Returns the daemon's process ID.
     pub fn pid(&self) -> Result<u32> {
         Ok(self.child.as_ref().context("the daemon does not run")?.pid())
     }
@@ -173,7 +174,7 @@ impl Target {
         self.control
     }
 
-    /// Gives a command what it needs to find the daemon.
+    /// Sets the environment variables that a command needs to find the daemon.
     pub fn environment(&self, run: Run) -> Run {
         run.env("TGT_IPC_SOCKET", self.dir.join("socket")).env("PLINTH_ROOT", self.dir.join("root"))
     }
@@ -182,7 +183,8 @@ impl Target {
         let tgtd = self.programs.dir.join("tgtd");
         let run = match &self.options.namespace {
             None => Run::new(tgtd),
-            // `ip netns exec` would give it mounts of its own too: what is mounted now would stay so for as long as it lives.
+            // `ip netns exec` would also create a mount namespace, which would keep all current mounts alive as long as the
+            // daemon runs.
             Some(name) => Run::new("nsenter").arg(format!("--net=/run/netns/{name}")).arg(tgtd),
         };
         let control = self.control.to_string();
@@ -211,7 +213,7 @@ impl Target {
         self.options.persist && self.programs.kind == Kind::Ours
     }
 
-    /// Runs tgtadm against this daemon, whatever it answers.
+    /// Runs tgtadm against this daemon. The command may fail.
     pub fn admin_output(&self, args: &[&str]) -> Result<Output> {
         let run = Run::new(self.programs.dir.join("tgtadm"))
             .args(["-C", &self.control.to_string(), "--lld", "iscsi"])
@@ -219,7 +221,7 @@ impl Target {
         self.environment(run).output()
     }
 
-    /// Runs tgtadm, demands success, and remembers the call for a restart.
+    /// Runs tgtadm, which must succeed, and records the call for replay after a restart.
     pub fn admin(&mut self, args: &[&str]) -> Result<String> {
         let output = self.admin_output(args)?;
         if !output.ok() {
@@ -229,7 +231,7 @@ impl Target {
         Ok(output.stdout)
     }
 
-    /// Makes a target that every address may use.
+    /// Creates a target that accepts all initiator addresses.
     pub fn add_target(&mut self, tid: u32, iqn: &str) -> Result<()> {
         let tid = tid.to_string();
         self.admin(&["--mode", "target", "--op", "new", "--tid", &tid, "-T", iqn])?;
@@ -237,7 +239,7 @@ impl Target {
         Ok(())
     }
 
-    /// Makes a logical unit.
+    /// Creates a logical unit.
     pub fn add_lun(&mut self, tid: u32, lun: &Lun) -> Result<()> {
         let (tid, number) = (tid.to_string(), lun.number.to_string());
         let path = lun.path.to_str().context("the path of a LUN must be UTF-8")?;
@@ -259,7 +261,7 @@ impl Target {
         self.child.as_mut().is_some_and(Guard::runs)
     }
 
-    /// kill -9.
+    /// Kills the daemon with SIGKILL.
     pub fn kill(&mut self) -> Result<()> {
         let mut child = self.child.take().context("the daemon does not run")?;
         child.0.kill()?;
@@ -267,7 +269,7 @@ impl Target {
         Ok(())
     }
 
-    /// Starts it again, with what was configured before.
+    /// Restarts the daemon with its previous configuration.
     pub fn restart(&mut self) -> Result<()> {
         if let Some(child) = self.child.take() {
             drop(child);
@@ -281,7 +283,7 @@ impl Target {
         Ok(())
     }
 
-    /// The URL of a unit through the portal of that index.
+    /// Returns the URL of a LUN through the portal with index `portal`.
     pub fn url(&self, portal: usize, iqn: &str, lun: u64) -> String {
         format!("iscsi://{}/{iqn}/{lun}", self.options.portals[portal])
     }
@@ -294,7 +296,7 @@ pub fn tail(path: &Path, count: usize) -> String {
     lines[lines.len().saturating_sub(count)..].join("\n")
 }
 
-/// A sparse file of that size.
+/// Creates a sparse file of `size_bytes` bytes.
 pub fn sparse_file(path: &Path, size_bytes: u64) -> Result<()> {
     let file = std::fs::File::create(path).with_context(|| format!("cannot create {}", path.display()))?;
     file.set_len(size_bytes)?;

@@ -1,4 +1,4 @@
-//! What sessions held is given back. Alone in its process: it counts descriptors and threads.
+//! Tests that sessions release their resources. It runs in its own process, because it counts descriptors and threads.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 #[path = "engine/rig.rs"]

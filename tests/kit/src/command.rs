@@ -1,5 +1,5 @@
-//! One external command of a test: with what [`service::program`] does, and an environment, a folder, both outputs apart, and an end
-//! with that of the whole run.
+//! Runs an external command in a test. It builds on [`service::program`], and adds an environment, a working directory, separate
+//! capture of stdout and stderr, and termination when the test run is interrupted.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -13,12 +13,12 @@ use service::program::{run_while, scratch, wait_while};
 
 use crate::interrupt::Wait;
 
-/// What a command said and how it ended.
+/// A command's output and exit status.
 #[derive(Debug)]
 pub struct Output {
-    /// The exit code, or None if a signal (or our time limit) ended it.
+    /// The exit code, or `None` if a signal or the timeout terminated the command.
     pub code: Option<i32>,
-    /// Whether the time limit ended it.
+    /// Whether the timeout terminated the command.
     pub timed_out: bool,
     /// Standard output.
     pub stdout: String,
@@ -27,12 +27,12 @@ pub struct Output {
 }
 
 impl Output {
-    /// Whether it ended by itself with status 0.
+    /// Whether the command exited with status 0.
     pub fn ok(&self) -> bool {
         self.code == Some(0)
     }
 
-    /// Both outputs, for messages.
+    /// Returns stdout followed by stderr, for messages.
     pub fn text(&self) -> String {
         format!("{}{}", self.stdout, self.stderr)
     }
@@ -47,7 +47,7 @@ pub struct Run {
 }
 
 impl Run {
-    /// `program` with a limit of 30 seconds.
+    /// Prepares to run `program` with a timeout of 30 seconds.
     pub fn new(program: impl AsRef<OsStr>) -> Self {
         let shown = program.as_ref().to_string_lossy().into_owned();
         let mut command = Command::new(program);
@@ -64,7 +64,7 @@ impl Run {
         }
     }
 
-    /// One more argument.
+    /// Adds an argument.
     pub fn arg(mut self, arg: impl AsRef<OsStr>) -> Self {
         self.shown.push(' ');
         self.shown.push_str(&arg.as_ref().to_string_lossy());
@@ -72,36 +72,36 @@ impl Run {
         self
     }
 
-    /// More arguments.
+    /// Adds arguments.
     pub fn args<I: IntoIterator<Item = S>, S: AsRef<OsStr>>(self, args: I) -> Self {
         args.into_iter().fold(self, |run, arg| run.arg(arg))
     }
 
-    /// One environment variable.
+    /// Sets an environment variable.
     pub fn env(mut self, key: &str, value: impl AsRef<OsStr>) -> Self {
         self.command.env(key, value);
         self
     }
 
-    /// Where it runs.
+    /// Sets the working directory.
     pub fn dir(mut self, dir: &Path) -> Self {
         self.command.current_dir(dir);
         self
     }
 
-    /// How long it may take.
+    /// Sets the timeout.
     pub fn limit(mut self, limit: Duration) -> Self {
         self.limit = limit;
         self
     }
 
-    /// What [`Run::output`] gives it on its standard input.
+    /// Sets the text that [`Run::output`] passes on standard input.
     pub fn input(mut self, text: &str) -> Self {
         text.clone_into(&mut self.input);
         self
     }
 
-    /// Its exit code, and whether the time limit ended it.
+    /// Runs the command. Returns its exit code and whether it timed out.
     fn finish(mut self) -> Result<(Option<i32>, bool)> {
         let interrupted = Wait::begin();
         let ended = run_while(&mut self.command, Instant::now() + self.limit, || !interrupted.is_over());
@@ -109,7 +109,7 @@ impl Run {
         Ok((status.and_then(|status| status.code()), status.is_none()))
     }
 
-    /// Runs it to its end. An error means that it could not be started, not that it failed.
+    /// Runs the command to completion. An error means that it could not be started, not that it failed.
     pub fn output(mut self) -> Result<Output> {
         let (stdout, stderr) = (scratch("")?, scratch("")?);
         self.command.stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
@@ -120,7 +120,7 @@ impl Run {
         Ok(Output { code, timed_out, stdout: text(stdout)?, stderr: text(stderr)? })
     }
 
-    /// Runs it to its end and demands status 0.
+    /// Runs the command to completion, and returns an error unless it exits with status 0.
     pub fn success(self) -> Result<Output> {
         let (shown, limit) = (self.shown.clone(), self.limit);
         let output = self.output()?;
@@ -133,14 +133,14 @@ impl Run {
         Ok(output)
     }
 
-    /// Runs it with both outputs going to the file at `log`; true in the second place if the time limit ended it.
+    /// Runs the command with stdout and stderr written to the file `log`. Returns its exit code and whether it timed out.
     pub fn to_log(mut self, log: &Path) -> Result<(Option<i32>, bool)> {
         let file = File::create(log).with_context(|| format!("cannot create {}", log.display()))?;
         self.command.stdout(file.try_clone()?).stderr(file);
         self.finish()
     }
 
-    /// Starts it in the background, with both outputs appended to the file at `log`.
+    /// Starts the command in the background, with stdout and stderr appended to the file `log`.
     pub fn background(mut self, log: &Path) -> Result<Guard> {
         let file = File::options()
             .create(true)
@@ -159,11 +159,12 @@ fn text(mut said: File) -> Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// A running child; dropped, it is killed and waited for.
+/// A running child process. It is killed and reaped on drop.
 pub struct Guard(pub Child);
 
 impl Guard {
-    /// Waits for its end, and kills it when `limit` is over, or the whole run is to end.
+    /// Waits for the process to exit. Kills it if `limit` expires or the test run is interrupted. Returns its status and whether
+    /// it was killed.
     pub fn wait(&mut self, limit: Duration) -> Result<(ExitStatus, bool)> {
         let interrupted = Wait::begin();
         match wait_while(&mut self.0, Instant::now() + limit, || !interrupted.is_over())? {
@@ -175,12 +176,12 @@ impl Guard {
         }
     }
 
-    /// Whether it still runs.
+    /// Whether the process is still running.
     pub fn runs(&mut self) -> bool {
         matches!(self.0.try_wait(), Ok(None))
     }
 
-    /// Its process id.
+    /// Returns the process ID.
     pub fn pid(&self) -> u32 {
         self.0.id()
     }
@@ -189,14 +190,14 @@ impl Guard {
 impl Drop for Guard {
     fn drop(&mut self) {
         if self.runs() {
-            // Nothing to do about an error: the process is gone already, or not ours to end.
+            // Ignore errors: the process has already exited, or this process may not kill it.
             let _ = self.0.kill();
             let _ = self.0.wait();
         }
     }
 }
 
-/// The program of that name in the usual folders, also those that only root has in its path.
+/// Finds a program in `PATH` or the usual directories, including those that only root has in its path.
 pub fn find_program(name: &str) -> Option<std::path::PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_else(|| OsString::from("/usr/bin:/bin"));
     let system = ["/usr/local/sbin", "/usr/sbin", "/sbin", "/usr/local/bin", "/usr/bin", "/bin"];

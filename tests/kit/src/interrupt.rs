@@ -1,4 +1,4 @@
-//! SIGTERM and SIGINT end a run as a failure does: what waits gives up, and what was made is put away.
+//! Makes SIGTERM and SIGINT end a test run like a failure: waits are aborted, and resources are cleaned up.
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -7,12 +7,12 @@ use anyhow::{Context, Result};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-/// When it was asked to end.
+/// The time of the first signal.
 static ASKED: OnceLock<Instant> = OnceLock::new();
-/// What a command still has to come to its own end.
+/// How long a running command may still take to finish after the signal.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// From now on these signals are noticed. The second one ends the program at once.
+/// Starts handling the signals. A second signal exits the program immediately.
 pub fn catch() -> Result<()> {
     let mut signals = Signals::new([SIGTERM, SIGINT])?;
     let notice = move || {
@@ -27,12 +27,12 @@ pub fn catch() -> Result<()> {
     Ok(())
 }
 
-/// Whether the run is to end.
+/// Whether the run has been interrupted.
 pub fn asked() -> bool {
     ASKED.get().is_some()
 }
 
-/// The wait for a command, which the signal cuts short if it had begun before. What begins later cleans up, and is left alone.
+/// A wait for a command. The signal aborts only waits that began before it, because later commands are part of the cleanup.
 pub(crate) struct Wait(bool);
 
 impl Wait {
@@ -40,7 +40,7 @@ impl Wait {
         Self(!asked())
     }
 
-    /// Whether the command had its moment to come to an end.
+    /// Whether the wait must be aborted because the grace period has expired.
     pub(crate) fn is_over(&self) -> bool {
         self.0 && ASKED.get().is_some_and(|at| at.elapsed() > GRACE)
     }

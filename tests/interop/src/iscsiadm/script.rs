@@ -46,7 +46,7 @@ fn write(file: impl Into<String>, text: impl Into<String>) -> Step {
     Step { text: Some(text.into()), ..same(file) }
 }
 
-/// All steps in their order.
+/// Returns all steps in order.
 pub(super) fn steps() -> Vec<Step> {
     [
         command_lines(),

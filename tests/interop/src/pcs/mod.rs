@@ -1,8 +1,11 @@
-//! `pcs` and `crm`, call by call, against what the stock ones said on a CIB file.
+//! Compares Plinth's `pcs` and `crm`, call by call, with the recorded output of the stock tools on a CIB file.
 //!
-//! pcs.txt and crm.txt have each call (`$`), and below it the stock tool's exit code, output (`|`) and complaints (`!`). Ours says the
-//! same, or the line before the call gives the reason: `# other words: ...`, or `# other outcome: ...` where the exit code differs too.
-//! The stock tools take a minute, and each version has other texts: `--record` asks them again.
+//! pcs.txt and crm.txt list each call (`$`), followed by the stock tool's exit code, standard output (`|`) and standard error
+//! (`!`). Plinth must print the same, unless the line before the call gives a reason: `# other words: ...`, or `# other outcome:
+//! ...` if the exit code differs too.
+//!
+//! The output is recorded because the stock tools take a minute and their messages differ between versions. `--record` records it
+//! again.
 
 mod stock;
 
@@ -39,7 +42,7 @@ pub struct Args {
     record: bool,
 }
 
-/// Exit code, output, complaints.
+/// The exit code, standard output and standard error.
 type Answer = (i32, String, String);
 
 struct Call<'a> {
@@ -49,7 +52,7 @@ struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// For a tool that works on `file`.
+    /// Returns the call's arguments for `tool`, operating on `file`.
     fn words(&self, tool: &str, file: &str) -> Vec<String> {
         let of_agents = ["standards", "agents", "list", "describe"]
             .iter()
@@ -81,7 +84,7 @@ fn calls(text: &str) -> Result<Vec<Call<'_>>> {
     Ok(all)
 }
 
-/// As it stands in a transcript.
+/// Formats a result as it appears in a transcript.
 fn written((code, out, err): &Answer) -> String {
     let json = serde_json::from_str::<serde_json::Value>(out).ok().filter(serde_json::Value::is_object);
     let out = json.map_or_else(|| out.clone(), |json| json.to_string());
@@ -90,7 +93,7 @@ fn written((code, out, err): &Answer) -> String {
     lines.fold(format!("[{code}]\n"), |all, line| all + line.trim_end() + "\n")
 }
 
-/// Agents that both sides find below `root`.
+/// Installs the agents that both sides use under `root`.
 fn put_agents(root: &Path) -> Result<()> {
     let ocf =
         ["shop/Thing", "shop/Pair", "heartbeat/Plain"].map(|agent| format!("usr/lib/ocf/resource.d/{agent}"));

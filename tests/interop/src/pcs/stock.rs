@@ -1,4 +1,5 @@
-//! Debian's pcs and crmsh. Their packages bring daemons, so they are only unpacked, and laid over /usr in namespaces of their own.
+//! Debian's pcs and crmsh. Their packages would start daemons, so they are only unpacked, and overlaid on /usr in private
+//! namespaces.
 
 use std::time::Duration;
 
@@ -22,18 +23,18 @@ export LD_LIBRARY_PATH=$PWD/root/lib/$(uname -m)-linux-gnu PYTHONPYCACHEPREFIX=$
 unset PYTHONDONTWRITEBYTECODE
 exec python3 stock.py "$1""#;
 
-/// Lines that ours never has, whatever the call.
+/// Prefixes of lines that Plinth never prints.
 const UNSAID: [&str; 4] = [
-    // The older words stay.
+    // Plinth keeps supporting the older syntax.
     "Deprecation Warning: ",
-    // A copy of cluster.conf has the nodes.
+    // A copy of cluster.conf contains the nodes, so Plinth can validate them.
     "Warning: Validation for node existence in the cluster will be skipped",
-    // It follows other errors, and adds nothing to them.
+    // This line follows other errors and adds nothing to them.
     "Error: Errors have occurred, therefore pcs is unable to continue",
-    // crm_verify's remark on stonith-enabled=false, after each change.
+    // crm_verify's warning about stonith-enabled=false, printed after each change.
     "WARNING: (unpack_config) ",
 ];
-/// Of complaints: the rest is a CIB that was refused.
+/// The number of error lines to keep. The rest is a dump of the rejected CIB.
 const COMPLAINTS_MAX: usize = 4;
 
 pub struct Tools(TempDir);
@@ -68,7 +69,7 @@ impl Tools {
         Ok(Tools(folder))
     }
 
-    /// What `tool` answers to each of `calls`, beginning with an empty CIB.
+    /// Runs each of `calls` with `tool`, starting from an empty CIB, and returns the results.
     pub fn ask(&self, tool: &str, calls: &[Vec<String>]) -> Result<Vec<Answer>> {
         std::fs::write(self.0.path().join(CIB), EMPTY)?;
         let run = Run::new("unshare")
@@ -93,7 +94,8 @@ fn tidied((code, out, err): &Answer) -> Answer {
             .map(|line| format!("{line}\n"))
             .collect()
     };
-    // crmsh has these in its output, and ours among its complaints, so that `crm configure show` can be read back.
+    // crmsh prints these lines to stdout. Plinth prints them to stderr, so that the output of `crm configure show` can be read
+    // back.
     let (remarks, out): (Vec<_>, Vec<_>) =
         lines(out).into_iter().partition(|line| line.starts_with("INFO: ") || line.starts_with("WARNING: "));
     let err =

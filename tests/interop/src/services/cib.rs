@@ -1,18 +1,18 @@
-//! A configuration in pacemaker's words as a CIB, of a cluster that has all nodes and runs nothing.
+//! Translates a Pacemaker-style service configuration into a CIB in which all nodes are online and nothing is running.
 //!
-//! It is translated from the text, element by element, so that our reading has no part in what pacemaker is given.
+//! It translates the XML element by element, so that Plinth's parser has no influence on Pacemaker's input.
 
 use anyhow::{Context, Result};
 use roxmltree::{Document, Node};
 
-/// Instances that a clone of the round has at most.
+/// The maximum number of instances of a clone in these tests.
 const NUMBERS: usize = 5;
 
 fn elements<'a, 'i>(node: Node<'a, 'i>) -> impl Iterator<Item = Node<'a, 'i>> {
     node.children().filter(Node::is_element)
 }
 
-/// A set of pairs, of those attributes of `node` that `counts`.
+/// Returns an nvpair set with the attributes of `node` that `counts` accepts.
 fn pairs(set: &str, id: &str, node: Node, counts: impl Fn(&str) -> bool) -> String {
     let pair = |a: roxmltree::Attribute| {
         format!("<nvpair id=\"{id}-{0}\" name=\"{0}\" value=\"{1}\"/>", a.name(), a.value())
@@ -25,7 +25,7 @@ fn resource(node: Node) -> Result<String> {
     let (element, id) = (node.tag_name().name(), node.attribute("id").context("a resource without an id")?);
     let mut meta = pairs("meta_attributes", id, node, |name| !["id", "agent"].contains(&name));
     if node.has_attribute("clone-node-max") {
-        // We take that for said.
+        // In Plinth, `clone-node-max` implies `globally-unique`.
         let unique = format!("<nvpair id=\"{id}-unique\" name=\"globally-unique\" value=\"1\"/></meta");
         meta = meta.replace("</meta", &unique);
     }
@@ -56,7 +56,7 @@ fn constraint(node: Node) -> String {
     )
 }
 
-/// `text` is one of `ha_kit::services`, which has a `node` for each node.
+/// Returns the CIB for `text`, a configuration from `ha_kit::services` that has a `node` element for each node.
 pub fn of(text: &str) -> Result<String> {
     let document = Document::parse(text)?;
     let rm = document.descendants().find(|node| node.has_tag_name("rm")).context("there is no rm")?;
@@ -73,7 +73,7 @@ pub fn of(text: &str) -> Result<String> {
             ("node", Some(n)) => {
                 let attributes = pairs("instance_attributes", n, node, |name| name != "name");
                 nodes += &format!("<node id=\"{n}\" uname=\"{n}\">{attributes}</node>");
-                // Agents of unique clones give a score for each number.
+                // Agents of unique clones set a promotion score for each instance number.
                 let score = |id: &&str| -> String {
                     let pair = |name: String| {
                         format!(

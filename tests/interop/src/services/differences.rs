@@ -1,4 +1,5 @@
-//! Why a placement of ours is not pacemaker's. All that chooses after a service that differs may differ with it, so the first one counts.
+//! Classifies the differences between Plinth's and Pacemaker's placements. Only the first service that differs counts, because it
+//! can affect every service that is placed after it.
 
 use ha_conf::rm::{Colocation, Rm, Role, Score};
 use ha_services::{Candidate, Explanation, State, explain};
@@ -31,7 +32,8 @@ const PARTIAL: &str =
 const MEMBER: &str = "what a later member of a group wants moves the group for us, and not for pacemaker";
 const ROLE: &str = "a colocation of the promoted role counts for the promotion alone with us; for pacemaker it places, or does nothing";
 
-/// The reason; or, where none is known, our explanation of the first service that differs.
+/// Returns the known reason for the difference. If there is none, the error is Plinth's explanation of the first service that
+/// differs.
 pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static str, String> {
     let differs = |service: &usize| {
         rm.resources[rm.services[*service].resources.clone()]
@@ -90,11 +92,11 @@ pub fn reason(rm: &Rm, ours: &Placement, theirs: &Placement) -> Result<&'static 
         .ok_or_else(|| told.to_string())
 }
 
-/// What colocations a service has.
+/// Properties of a service's colocations.
 struct Tied {
-    /// One that has to be with it and with another one runs for pacemaker alone.
+    /// A resource that must run with both this service and another one runs only under Pacemaker.
     to_two: bool,
-    /// With or by one that runs nowhere for both.
+    /// The service is colocated, in either direction, with a resource that neither scheduler runs.
     to_unstarted: bool,
     when_promoted: bool,
 }
@@ -124,7 +126,7 @@ fn tied(rm: &Rm, service: usize, ours: &Placement, theirs: &Placement) -> Tied {
     }
 }
 
-/// Whether pacemaker's nodes have the scores of ours, by our count.
+/// Returns whether the nodes that Pacemaker chose have the same scores as Plinth's choice, by Plinth's scoring.
 fn is_tie(told: &Explanation, theirs: &[(String, bool)]) -> bool {
     let ours: Vec<(String, bool)> =
         told.planned.iter().map(|spot| (spot.node.clone(), spot.promoted)).collect();

@@ -1,6 +1,6 @@
-//! Where services are placed, by us and by pacemaker's scheduler, for the same random configurations.
+//! Compares the placement of services by Plinth and by Pacemaker's scheduler, for the same random configurations.
 //!
-//! Both may differ only in the ways of [`differences`], each of which is recognised by what shows it, not by its seed.
+//! They may differ only in the ways listed in [`differences`]. Each is recognised by its symptoms, not by its seed.
 
 mod cib;
 mod differences;

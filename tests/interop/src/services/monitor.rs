@@ -1,6 +1,6 @@
-//! The same state, shown by pacemaker's `crm_mon` and by ours.
+//! Compares how Pacemaker's `crm_mon` and Plinth's display the same state.
 //!
-//! The state is the one that pacemaker's scheduler brings a random configuration to.
+//! The state is the result of running Pacemaker's scheduler on a random configuration.
 
 use std::path::Path;
 
@@ -14,10 +14,10 @@ use roxmltree::Document;
 use super::cib;
 use super::simulator::Simulator;
 
-/// Lines of the summary that are about the program, or the time.
+/// Summary lines that depend on the implementation or the time.
 const OWN: [&str; 4] = ["Stack:", "Current DC:", "Last updated:", "Last change:"];
 
-/// Whether there was a state to compare; an error where the two differ.
+/// Returns whether there was a state to compare, or an error if the outputs differ.
 pub fn compare(simulator: &Simulator, seed: u64, folder: &Path) -> Result<bool> {
     let text = random(
         seed,
@@ -84,10 +84,10 @@ fn lines(text: &str) -> Vec<&str> {
     text.lines().filter(|line| !OWN.iter().any(|own| line.contains(own))).collect()
 }
 
-/// Those of resources, nodes and counts, each with its attributes, but for what names the nodes' ids or the program.
+/// Returns the XML elements for resources, nodes and counts, with their attributes except node IDs and feature sets.
 fn elements(xml: &str) -> Result<Vec<String>> {
     let document = Document::parse(xml)?;
-    // pacemaker makes up stopped instances for the probes on nodes beyond `clone-max`.
+    // Pacemaker invents stopped instances for the probes on nodes beyond `clone-max`.
     let is_made_up =
         |node: &roxmltree::Node| node.attribute("orphaned") == Some("true") && !node.has_children();
     let is_compared = |node: &roxmltree::Node| {

@@ -1,5 +1,5 @@
-//! Debian's `crm_simulate`. Its package depends on those of the daemons, which start when they are installed: so it is only unpacked,
-//! with the libraries that the machine lacks, into the user's cache.
+//! Debian's `crm_simulate`. Its package depends on the daemons' packages, which start the daemons when installed. It is therefore
+//! only unpacked into the user's cache, with any libraries that the host lacks.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,11 +11,11 @@ use crate::packages;
 
 const PACKAGE: &str = "pacemaker-cli-utils";
 
-/// By primitive: the node of each instance, and whether it is promoted there; sorted.
+/// For each primitive, the sorted nodes of its instances, and whether each instance is promoted.
 pub type Placement = BTreeMap<String, Vec<(String, bool)>>;
 
 pub struct Simulator {
-    /// What it was unpacked into; none where the machine has it.
+    /// The directory of the unpacked package, or `None` if it is installed on the host.
     root: Option<PathBuf>,
 }
 
@@ -43,18 +43,20 @@ impl Simulator {
         })
     }
 
-    /// Writes the CIB that follows from the next transition of `file`; false where pacemaker cannot carry out its own plan.
+    /// Writes the CIB that results from the next transition of `file`. Returns false if Pacemaker cannot execute its own
+    /// transition.
     pub fn carry_out(&self, file: &Path, after: &Path) -> Result<bool> {
         let run = self.program()?.env("CIB_shadow_dir", file.parent().context("a CIB lies in a folder")?);
         Ok(run.args(["--simulate", "--xml-file"]).arg(file).arg("--save-output").arg(after).output()?.ok())
     }
 
-    /// What `crm_mon` shows of the CIB in `file`.
+    /// Returns the output of `crm_mon` for the CIB in `file`.
     pub fn monitor(&self, file: &Path, options: &str) -> Result<String> {
         Ok(self.tool("crm_mon")?.env("CIB_file", file).arg(options).success()?.stdout)
     }
 
-    /// Where everything is after the next transition of the CIB in `file`; none where pacemaker cannot carry out its own plan.
+    /// Returns the placement after the next transition of the CIB in `file`, or `None` if Pacemaker cannot execute its own
+    /// transition.
     pub fn transition(&self, file: &Path) -> Result<Option<Placement>> {
         let run = self.program()?.env("CIB_shadow_dir", file.parent().context("a CIB lies in a folder")?);
         let said = run.args(["--simulate", "--output-as=xml", "--xml-file"]).arg(file).output()?;

@@ -1,4 +1,4 @@
-//! A scripted session of tgtadm, tgt-admin and tgtimg calls, good and bad, run with every combination of tools and daemon:
+//! A script of valid and invalid tgtadm, tgt-admin and tgtimg calls, run with every combination of tools and daemon:
 //!
 //! ```text
 //!   stock tools, stock tgtd    what is right
@@ -7,9 +7,9 @@
 //!   ours,        stock         /
 //! ```
 //!
-//! Each combination has a folder, ports and a socket of its own; what names these is replaced before outputs are
-//! compared, and so are serial numbers that nobody gave (ours are unique in the world). An intended difference says what
-//! ours does instead, which is checked, and why, which is printed.
+//! Each combination has its own directory, ports and socket. These are replaced with placeholders before outputs are compared, as
+//! are generated serial numbers, which are globally unique in Plinth. An intended difference specifies Plinth's behaviour, which
+//! is checked, and a reason, which is printed.
 
 mod script;
 
@@ -25,10 +25,10 @@ use testkit::wait::until;
 use crate::round::Round;
 use crate::target::{Kind, Options, Programs, Target};
 
-/// Whose tools talk to whose daemon.
+/// A combination of tools and daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Pair {
-    /// What is right.
+    /// The reference combination.
     StockStock,
     OursOurs,
     StockOurs,
@@ -60,14 +60,14 @@ impl Pair {
     }
 }
 
-/// Who does it in his own way.
+/// The Plinth component that causes an intended difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum By {
-    /// Our daemon.
+    /// Plinth's daemon.
     Daemon,
-    /// Our tools.
+    /// Plinth's tools.
     Tool,
-    /// Our tools with our daemon: it takes both.
+    /// Only Plinth's tools together with Plinth's daemon.
     Both,
 }
 
@@ -81,12 +81,12 @@ impl By {
     }
 }
 
-/// An intended difference: what ours says instead, and why.
+/// An intended difference: Plinth's output, and the reason for it.
 #[derive(Clone, Debug)]
 pub(crate) struct Difference {
     pub by: By,
     pub code: i32,
-    /// Parts of the output (both streams), each of which must be there.
+    /// Substrings that must appear in the combined output.
     pub says: Vec<&'static str>,
     pub why: &'static str,
 }
@@ -100,11 +100,11 @@ pub(crate) enum What {
     Admin,
     /// `tgtimg ...`
     Img,
-    /// Writes a file: the first word is its name, the rest its text.
+    /// Writes a file. The first line is its name, and the rest is its text.
     Write,
-    /// Starts an initiator that stays, with the words as arguments of `iscsi-perf`.
+    /// Starts `iscsi-perf` with the step's arguments, as an initiator that stays logged in.
     Login,
-    /// Ends it.
+    /// Stops that initiator.
     Logout,
 }
 
@@ -114,11 +114,11 @@ pub(crate) struct Step {
     pub what: What,
     pub line: String,
     pub differences: Vec<Difference>,
-    /// Not compared: brings states together again after a difference.
+    /// Whether the output is ignored. Such steps realign the daemons' states after a difference.
     pub quiet: bool,
-    /// Lines stand in any order.
+    /// Whether the order of lines is ignored.
     pub sorted: bool,
-    /// Asked again until it says something (true) or nothing (false).
+    /// If set, the call is repeated until its output is non-empty (true) or empty (false).
     pub until: Option<bool>,
 }
 
@@ -138,13 +138,13 @@ impl Step {
         self
     }
 
-    /// Until there is something to show.
+    /// Repeats the call until it prints something.
     fn waits(mut self) -> Step {
         self.until = Some(true);
         self
     }
 
-    /// Until there is nothing to show any more.
+    /// Repeats the call until it prints nothing.
     fn waits_for_none(mut self) -> Step {
         self.until = Some(false);
         self
@@ -162,7 +162,7 @@ impl Step {
     }
 }
 
-/// What a call said, without what names its surroundings.
+/// The normalised exit code and output of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Said {
     code: Option<i32>,
@@ -241,7 +241,7 @@ impl Stage {
         Ok(stage)
     }
 
-    /// `$D`, `$P` and `$Q` stand for the folder, the portal's port, and a free one.
+    /// Replaces `$D` with the directory, `$P` with the portal's port and `$Q` with a free port.
     fn fill_in(&self, text: &str) -> String {
         text.replace("$D", &self.dir.display().to_string())
             .replace("$P", &self.ports[0])
@@ -284,7 +284,7 @@ impl Stage {
         if step.what != What::Img {
             run = run.args(["-C", &self.control]);
         }
-        // A stock tgt-admin calls the tgtadm that it finds.
+        // The stock tgt-admin runs the first tgtadm in PATH.
         let path = std::env::var("PATH").unwrap_or_default();
         let run = run.env("PATH", format!("{}:{path}", self.tools.dir.display()));
         let output = self.target.environment(run.args(words(line))).output()?;
@@ -294,7 +294,7 @@ impl Stage {
         Ok(self.normal(&output))
     }
 
-    /// Without the names of the surroundings.
+    /// Replaces paths and ports in the output with placeholders.
     fn normal(&self, output: &Output) -> Said {
         let text = |text: &str| {
             let text = text
@@ -309,7 +309,7 @@ impl Stage {
     }
 }
 
-/// Numbers that are made up by the daemon.
+/// Replaces numbers that the daemon generates with placeholders.
 fn normal_line(line: &str) -> String {
     let indent: String = line.chars().take_while(|c| *c == ' ').collect();
     let made_up = |value: &str| {
@@ -322,7 +322,7 @@ fn normal_line(line: &str) -> String {
             let name = line.trim_start().split(':').next().unwrap_or_default();
             format!("{indent}{name}: $SID\n")
         }
-        // The length depends on the folder's name.
+        // The length depends on the directory's name.
         Some((_, value)) if value.starts_with("sent to tgtd ") => "sent to tgtd $N\n".to_owned(),
         _ => format!("{line}\n"),
     }
@@ -337,7 +337,7 @@ fn sorted(said: &Said) -> Said {
     Said { code: said.code, out: sort(&said.out), err: sort(&said.err) }
 }
 
-/// Words by blanks; double quotes hold blanks together.
+/// Splits a line at whitespace, except within double quotes.
 fn words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
@@ -356,11 +356,11 @@ fn words(line: &str) -> Vec<String> {
     words
 }
 
-/// How many calls differ that should not.
+/// Returns the number of calls that differ unexpectedly.
 fn compare(pair: Pair, steps: &[Step], reference: &[Said], said: &[Said]) -> usize {
     let (mut same, mut intended, mut wrong) = (0, 0, 0);
     for ((step, right), said) in steps.iter().zip(reference).zip(said).filter(|((s, _), _)| !s.quiet) {
-        // What both do together goes before what each does.
+        // A difference for tools and daemon together takes precedence over one for either alone.
         let concerning = || step.differences.iter().filter(|d| d.by.concerns(pair));
         let difference = concerning().find(|d| d.by == By::Both).or_else(|| concerning().next());
         let verdict = match difference {

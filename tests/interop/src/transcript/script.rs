@@ -1,4 +1,4 @@
-//! The script.
+//! The sequence of tgtadm, tgt-admin and tgtimg calls to compare.
 
 use super::{By, Step, What};
 
@@ -22,7 +22,7 @@ fn write(name: &str, text: &str) -> Step {
     step(What::Write, &format!("{name}\n{text}")).quiet()
 }
 
-/// All steps in their order.
+/// Returns all steps in order.
 pub(super) fn steps() -> Vec<Step> {
     [
         command_lines(),
@@ -352,7 +352,7 @@ fn accounts() -> Vec<Step> {
         adm("-m account -o delete -u carol"),
         adm("-m account -o show"),
         adm("-m target -o show"),
-        // With bob's account the target lost its last one: a stock tgtd lets everybody in then, ours nobody.
+        // Deleting bob removed the target's last account. Stock tgtd then admits every initiator, but Plinth admits none.
         adm("-m target -o update -t 1 -n AuthMethod -v None").quiet(),
     ]
 }
@@ -439,7 +439,7 @@ fn clean_up() -> Vec<Step> {
     ]
 }
 
-/// At the very end: a stock tgtd whose driver is started again hangs a second later.
+/// This must come last, because a stock tgtd hangs a second after its driver is restarted.
 fn stop_driver() -> Vec<Step> {
     vec![
         adm("-m lld -o stop"),

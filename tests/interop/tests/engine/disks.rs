@@ -1,4 +1,4 @@
-//! Units as block devices.
+//! Tests of LUNs as block devices.
 
 use std::sync::{Arc, Mutex, Weak};
 
@@ -28,7 +28,7 @@ fn a_disk_comes_serves_several_threads_and_goes() {
     assert!(Arc::ptr_eq(&rig.device(&alias), &device));
     assert_eq!(device.geometry().size_bytes, 64 * MIB);
 
-    // Each thread has a region and patterns of its own, in sizes from one block to several bursts.
+    // Each thread has its own region and patterns, with sizes from one block to several bursts.
     std::thread::scope(|scope| {
         for thread in 0..4u64 {
             let device = Arc::clone(&device);
@@ -83,7 +83,7 @@ fn units_come_grow_and_go_with_a_rescan_and_without() {
     rig.initiator.rescan(sid).unwrap();
     assert_eq!(rig.initiator.disks().unwrap().len(), 2);
 
-    // The target says by itself that a unit grew, and that one is gone, as soon as somebody talks to it.
+    // Without a rescan, the target reports a grown or deleted LUN in response to the next command.
     let disk = Blocking::open(Arc::clone(&first)).unwrap();
     std::fs::OpenOptions::new().write(true).open(rig.file(1)).unwrap().set_len(80 * MIB).unwrap();
     wait_for("the new size", || {

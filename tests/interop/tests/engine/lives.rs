@@ -1,4 +1,4 @@
-//! Sessions that belong to a life of a cluster node, and the commands by which it is kept from disks.
+//! Tests sessions that belong to an incarnation of a cluster node, and the SCSI commands that fence it from disks.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ fn a_life_ends_with_its_sessions_and_the_next_has_disks_of_its_own() {
     assert_eq!(rig.initiator.sessions().unwrap()[0].life.as_deref(), Some("c/1/3/7"));
     let disk = Blocking::open(rig.only_device()).unwrap();
     disk.write(0, &[1; 4096], false).unwrap();
-    // What names no life is no path of the same disk: it would lead around a fence.
+    // A session without an incarnation must not be a path to the same disk, because it would bypass fencing.
     let other = rig.initiator.login(&Connect { qualifier: 1, ..rig.connect(0) }).unwrap();
     let disks = rig.initiator.disks().unwrap();
     assert_eq!(disks.iter().map(|d| d.paths.len()).collect::<Vec<_>>(), [1, 1], "{disks:?}");

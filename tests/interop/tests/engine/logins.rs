@@ -1,4 +1,4 @@
-//! Who gets in, who does not, and what is said of it.
+//! Tests successful and failed logins, and how they are reported.
 
 use std::net::TcpListener;
 
@@ -70,7 +70,7 @@ fn chap_works_both_ways_and_a_wrong_secret_does_not() {
         let error = rig.initiator.login(&bad).unwrap_err();
         assert_eq!(error.kind, ErrorKind::Authentication, "{error}");
     }
-    // The target is not who it should be: no account of ours would mend that.
+    // The target fails to authenticate itself, which no initiator credentials could fix.
     let impostor = Connect { target_account: of("carol", "something-else"), ..good.clone() };
     assert_eq!(rig.initiator.login(&impostor).unwrap_err().kind, ErrorKind::FatalLogin);
     assert!(rig.initiator.sessions().unwrap().is_empty(), "nothing is left of what failed");
@@ -83,7 +83,7 @@ fn what_cannot_be_reached_is_said_by_its_kind() {
     let connect = Connect { limits, ..rig.connect(0) };
     let kind = |connect: &Connect| rig.initiator.login(connect).unwrap_err().kind;
 
-    // An unused port refuses; one that listens and says nothing lets the login time out.
+    // An unused port refuses the connection. A listener that never replies makes the login time out.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let free = reserve_port();
     assert_eq!(kind(&Connect { port: free, ..connect.clone() }), ErrorKind::TransportTimeout);
@@ -100,7 +100,7 @@ fn what_cannot_be_reached_is_said_by_its_kind() {
     assert_eq!(kind(&Connect { device, ..connect.clone() }), ErrorKind::TransportTimeout);
     assert!(rig.initiator.sessions().unwrap().is_empty());
 
-    // By name, and from an address of its own.
+    // Connect by host name, from an explicit source address.
     let source = Some("127.0.0.9".parse().unwrap());
     let sid = rig.initiator.login(&Connect { host: "localhost".into(), source, ..connect }).unwrap();
     assert_eq!(rig.initiator.sessions().unwrap()[0].local, source);
@@ -127,7 +127,7 @@ fn a_portal_tells_its_targets() {
     assert!(rig.initiator.sessions().unwrap().is_empty(), "a discovery is no session");
 }
 
-/// Digests, several connections, small bursts and IPv6 carry the same bytes.
+/// Data must arrive intact with digests, multiple connections, small bursts and IPv6.
 #[test]
 fn whatever_is_negotiated_data_stay_whole() {
     let rig = Rig::with(|options| {

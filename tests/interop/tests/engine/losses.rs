@@ -1,4 +1,4 @@
-//! Connections and targets that are lost under load.
+//! Tests the loss of connections and targets under load.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -12,7 +12,7 @@ use testkit::wait::{wait_for, wait_for_state};
 
 use crate::rig::{MIB, Rig};
 
-/// Writers that keep what they wrote in mind, and read it back all the time.
+/// Writer threads that remember what they wrote and continuously verify it.
 struct Load {
     stop: Arc<AtomicBool>,
     rounds: Arc<AtomicU64>,
@@ -46,7 +46,7 @@ impl Load {
         Load { threads: threads.collect(), stop, rounds }
     }
 
-    /// Waits until `more` further rounds were done.
+    /// Waits until `more` further iterations have completed.
     fn proceed(&self, more: u64) {
         let want = self.rounds.load(Ordering::Relaxed) + more;
         wait_for("the load makes progress", || self.rounds.load(Ordering::Relaxed) >= want);
@@ -77,7 +77,7 @@ fn a_target_that_is_killed_and_comes_back_costs_no_error() {
     assert_eq!((session.sid, &session.session_state[..]), (sid, "LOGGED_IN"));
 }
 
-/// A way to a portal that can be cut and mended.
+/// A TCP relay to a portal that can be cut and restored.
 struct Wire {
     address: SocketAddr,
     cut: Arc<AtomicBool>,
@@ -166,7 +166,7 @@ fn a_session_that_does_not_come_back_fails_its_requests_and_can_be_logged_out() 
     assert!(disk.read(0, 4096).is_err());
     assert_eq!(rig.initiator.sessions().unwrap()[0].units[1].state, "offline");
     rig.target.restart().unwrap();
-    // It still tries, and comes back.
+    // The session keeps retrying, and recovers.
     wait_for("the session recovers", || disk.read(0, 4096).is_ok());
     assert!(disk.read(0, 4096).unwrap().iter().all(|&b| b == 7));
     rig.target.kill().unwrap();

@@ -1,6 +1,6 @@
-//! The initiator's engine in this process, against our target as a process of its own.
+//! Tests the initiator engine in this process, against Plinth's target in a separate process.
 //!
-//! Needs the plinth binary beside the test's (`cargo build -p plinth`), or `$PLINTH_BINARY`.
+//! Needs the plinth binary alongside the test binary (`cargo build -p plinth`), or `$PLINTH_BINARY`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 mod disks;

@@ -1,4 +1,4 @@
-//! What every test here stands on: a target of ours with one disk, and an initiator.
+//! Test fixture: a Plinth target with one disk, and an initiator.
 
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex};
@@ -13,7 +13,7 @@ use reactor::Home;
 pub const IQN: &str = "iqn.2001-04.com.example:disks";
 pub const MIB: u64 = 1 << 20;
 
-/// Changes of disks, as they were told.
+/// The disk change events that the initiator has reported.
 #[derive(Default)]
 pub struct Told {
     all: Mutex<Vec<Change>>,
@@ -26,7 +26,7 @@ impl Told {
         self.more.notify_all();
     }
 
-    /// The first `count` changes, once there are so many.
+    /// Waits until at least `count` changes have been reported, and returns all of them.
     pub fn first(&self, count: usize) -> Vec<Change> {
         let all = self.all.lock().unwrap();
         let fewer = |all: &mut Vec<Change>| all.len() < count;
@@ -53,13 +53,13 @@ impl Drop for Rig {
 }
 
 impl Rig {
-    /// A target with `portals` portals and a disk of 64 MiB as LUN 1.
+    /// Starts a target with `portals` portals and a 64 MiB disk as LUN 1.
     pub fn new(portals: usize) -> Rig {
         let more = Options::loopback(portals - 1).unwrap().portals;
         Rig::with(|options| options.portals.extend(more))
     }
 
-    /// The same, with one portal and what `change` makes of its options.
+    /// Like `new`, but with one portal and the options as modified by `change`.
     pub fn with(change: impl FnOnce(&mut Options)) -> Rig {
         let dir = tempfile::tempdir().unwrap();
         let programs = Programs::locate(Kind::Ours, dir.path()).unwrap();
@@ -87,7 +87,7 @@ impl Rig {
         self.target.add_lun(1, &Lun { number, path, ..Lun::default() }).unwrap();
     }
 
-    /// The way to the target through one of its portals.
+    /// Returns the connection parameters for one of the target's portals.
     pub fn connect(&self, portal: usize) -> Connect {
         let at = self.target.portals()[portal];
         let initiator = "iqn.1993-08.org.debian:01:engine";
@@ -98,7 +98,7 @@ impl Rig {
         }
     }
 
-    /// The disk that a change named.
+    /// Looks up a disk by the name in a change event.
     pub fn device(&self, name: &str) -> Arc<dyn BlockDevice> {
         self.registry.get(name).unwrap_or_else(|| panic!("{name} is not in {:?}", self.registry.names()))
     }
