@@ -220,7 +220,7 @@ impl Node {
     /// Returns the disks of all sessions.
     pub fn attached(&self) -> Result<Vec<Attached>> {
         let output = self.iscsiadm(&["-m", "session", "-P", "3"])?;
-        // 21: there are no sessions.
+        // Exit code 21 means that there are no sessions.
         ensure!(output.ok() || output.code == Some(21), "exit code {:?}: {}", output.code, output.text());
         Ok(parse_attached(&output.stdout))
     }

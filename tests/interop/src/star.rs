@@ -108,7 +108,7 @@ impl Star {
         self.switch.set_link(&host.port(), plugged)
     }
 
-    /// Gives the switch a port for a guest that is started [`Self::at_switch`]: a tap device of that name.
+    /// Adds a tap device `name` to the switch, for a guest that is started inside `at_switch`.
     pub fn tap(&self, name: &str) -> Result<()> {
         self.switch.ip(&format!("tuntap add {name} mode tap\nlink set {name} master switch up"))
     }

@@ -212,7 +212,6 @@ impl Executor {
             Step::Io { on, op } => self.io(on.as_ref(), op),
             Step::Abort(victims) => {
                 self.abort(i, &victims);
-                // The requesting task has no input yet, and is resumed with this one.
                 Input::Aborted
             }
             Step::Persist => {

@@ -45,8 +45,8 @@ pub fn whole() -> Result<PathBuf> {
     })
 }
 
-/// Returns a system that builds in seconds, because a few packages are unpacked and none is configured. It contains the files of
-/// [`OTHERS`], without their dependencies.
+/// Returns a system that builds in seconds, because a few packages are unpacked and none is configured. Its apt cache contains
+/// the package files of [`OTHERS`], without their dependencies.
 pub fn bare() -> Result<PathBuf> {
     kept("bare", |root, _, _| {
         let make = || {

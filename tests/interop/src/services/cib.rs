@@ -25,7 +25,7 @@ fn resource(node: Node) -> Result<String> {
     let (element, id) = (node.tag_name().name(), node.attribute("id").context("a resource without an id")?);
     let mut meta = pairs("meta_attributes", id, node, |name| !["id", "agent"].contains(&name));
     if node.has_attribute("clone-node-max") {
-        // In Plinth, `clone-node-max` implies `globally-unique`.
+        // In Plinth, a `clone-node-max` above 1 implies `globally-unique`.
         let unique = format!("<nvpair id=\"{id}-unique\" name=\"globally-unique\" value=\"1\"/></meta");
         meta = meta.replace("</meta", &unique);
     }
