@@ -21,14 +21,15 @@ fn new_file_systems_are_right() {
     }
 }
 
-/// A field of a block, and one that may say anything.
+/// The fields of an on-disk structure to corrupt. `free` lists those for which any value is valid.
 struct Target {
     at: u64,
     fields: &'static [Field],
     free: &'static [&'static str],
 }
 
-/// Everything that a new file system says is checked: no field can be changed without a fault, but for those that say what somebody wants.
+/// The checker covers every field of a new file system: changing a field produces a fault, unless the user is free to choose its
+/// value.
 #[test]
 fn each_changed_field_is_found() {
     let options =
@@ -73,9 +74,9 @@ fn each_changed_field_is_found() {
             let place = at + field.at as u64 + field.bytes as u64 - 1;
             let mut byte = [0];
             changed.read(place, &mut byte).unwrap();
-            // A bit that is set nowhere, and one that is.
+            // Flip one bit that is normally clear and one that is often set.
             for bit in [0x40, 2] {
-                // Flags that somebody may set, and places that are looked at first: any are right.
+                // Any value is valid for user-settable flags and allocation goals.
                 if (field.name, bit) == ("di_flags", 0x40) || field.name.starts_with("di_goal") {
                     continue;
                 }

@@ -13,7 +13,7 @@ use crate::fill;
 
 const BLOCK: u64 = 1024;
 
-/// Fields that say what somebody wants, or where something is looked for first.
+/// Fields that the user is free to choose, and fields that are only search hints.
 const FREE: [&str; 26] = [
     "di_mode",
     "di_size",
@@ -43,7 +43,7 @@ const FREE: [&str; 26] = [
     "di_minor",
 ];
 
-/// In a file system with something of everything, each header and each field of metadata that is in use is checked.
+/// In a file system with every kind of object, the checker covers each header and each field of the metadata in use.
 #[test]
 fn each_changed_field_is_found() {
     let mut disk = (24 << 20, SparseBytes::default());
@@ -70,12 +70,12 @@ fn each_changed_field_is_found() {
     let header = header.map(|(name, at)| Field { name, at, bytes: 4 });
     let (mut tried, mut missed) = (0, Vec::new());
     for (kind, start, fields) in parts {
-        // Behind the journal, whose copies are older.
+        // Start after the journal, which holds older copies of the blocks.
         let from = system.groups[0].end();
         let is_it = |disk: &mut dyn Disk, at: u64| {
             let mut block = [0; BLOCK as usize];
             disk.read(at * BLOCK, &mut block).unwrap();
-            // A record that names something.
+            // Require a non-empty record.
             Kind::of(&block) == Some(kind)
                 && (start == 0 || block[start..].iter().take(16).any(|byte| *byte != 0))
         };
@@ -85,7 +85,7 @@ fn each_changed_field_is_found() {
             if FREE.contains(&field.name) {
                 continue;
             }
-            // Freed blocks keep what they had: one that counts is found at last.
+            // Freed blocks keep their old contents, so try several blocks until one is in use.
             let is_found = (0..8).any(|try_| {
                 let at = blocks[(number * 7 + try_ * 13) % blocks.len()];
                 let place = at * BLOCK + (start + field.at + field.bytes - 1) as u64;
@@ -105,7 +105,7 @@ fn each_changed_field_is_found() {
     assert!(tried > 40, "{tried} changes");
 }
 
-/// Faults that fsck.gfs2 of gfs2-utils 3.5.0 passes over, beside those of single fields.
+/// Faults that fsck.gfs2 from gfs2-utils 3.5.0 misses, other than those in single fields.
 #[test]
 fn what_fsck_gfs2_does_not_see() {
     let mut disk = (24 << 20, SparseBytes::default());
@@ -127,7 +127,7 @@ fn what_fsck_gfs2_does_not_see() {
     let mut dirty = vec![0; 4096];
     LogHeader { flags: 2, ..head }.seal(&mut dirty);
     assert_eq!(found(head.addr * 4096, &dirty), (vec!["lh_flags"], vec![0]));
-    // The header before it says that there is something to replay.
+    // The previous log header shows that the journal needs replay.
     assert_eq!(found(head.addr * 4096, &[0xa5; 4096]), (vec!["lh_flags"], vec![0]));
     let next = system.inum.addr * 4096 + Dinode::BYTES as u64;
     assert_eq!(found(next, &3u64.to_be_bytes()), (vec!["the next inode number"], vec![]));

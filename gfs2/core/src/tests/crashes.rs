@@ -1,4 +1,4 @@
-//! Power cuts at any write: what was synced is there, and all that is there is right.
+//! Cuts power at a random write, and checks that synced data survives and that the file system is consistent.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -15,23 +15,23 @@ use super::*;
 
 const SECTOR: usize = 512;
 
-/// A way to get it wrong, which has to be noticed.
+/// A deliberate bug that the test must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mutation {
     None,
-    /// Flushes return at once.
+    /// Flushes return without persisting anything.
     Careless,
     /// Revokes do not reach the journal.
     Reviving,
-    /// Freed blocks go to others before that is in the journal.
+    /// Freed blocks are reused before the journal records that they are free.
     Hasty,
 }
 
-/// A disk that notes what is written since the last flush.
+/// A disk that tracks the writes since the last flush.
 struct Forgetful<'a> {
     size: u64,
     now: SparseBytes,
-    /// What is on the medium for sure, and what may be: by sectors.
+    /// The persisted data, and the sectors that may or may not have been persisted.
     medium: &'a RefCell<Medium>,
 }
 
@@ -39,7 +39,7 @@ struct Forgetful<'a> {
 struct Medium {
     bytes: SparseBytes,
     loose: Vec<(u64, [u8; SECTOR])>,
-    /// Writes and flushes that are left until the power goes.
+    /// The number of writes and flushes left before the power cut.
     left: u64,
     mutation: Option<Mutation>,
 }
@@ -50,7 +50,7 @@ impl Medium {
         Ok(())
     }
 
-    /// What is there after the cut: of what was not flushed, anything.
+    /// Simulates the power cut: a random subset of the unflushed sectors is persisted.
     fn cut(&mut self, random: &mut SeededRandom) {
         let chance = random.below(5);
         for (at, sector) in std::mem::take(&mut self.loose) {
@@ -118,7 +118,7 @@ fn copy(from: &mut Memory) -> SparseBytes {
     copy
 }
 
-/// Uses a file system until the power goes, and looks at what there is then.
+/// Runs random operations until the power cut, then checks the disk.
 fn cut_off(seed: u64, mutation: Mutation) {
     let mut random = SeededRandom::new(seed);
     let mut start = made(13, [512, 4096][random.below(2) as usize], 1);
@@ -128,7 +128,7 @@ fn cut_off(seed: u64, mutation: Mutation) {
     let mut mount = mounted(disk);
     let mut model = Model::new(root(&mount));
     medium.borrow_mut().left = random.below(3000);
-    // What was synced last, and what there was after each operation since: one of these it has to be.
+    // The state at the last sync and after each later operation. The recovered file system must match one of them.
     let mut states = vec![model.clone()];
     loop {
         let done = step(&mut mount, &mut model, &mut random);
@@ -151,7 +151,7 @@ fn cut_off(seed: u64, mutation: Mutation) {
     look_at(start.0, medium.into_inner(), &mut random, &states, &model);
 }
 
-/// The power is gone: the disk is right once its journal is replayed, and in one of these states.
+/// Cuts power and checks that, after journal replay, the file system is consistent and matches one of `states`.
 fn look_at(size: u64, mut medium: Medium, random: &mut SeededRandom, states: &[Model], last: &Model) {
     medium.cut(random);
     let mut disk = (size, medium.bytes);
@@ -164,7 +164,7 @@ fn look_at(size: u64, mut medium: Medium, random: &mut SeededRandom, states: &[M
     assert_eq!(check(&mut mount.close().unwrap()).unwrap().faults, []);
 }
 
-/// An operation while something is written: it may find no room, since nobody can make any.
+/// Runs an operation while a commit is in flight. It may fail with `NoSpace`, because no space can be reclaimed meanwhile.
 fn meanwhile(
     mount: &mut Mount<Forgetful<'_>>,
     states: &mut Vec<Model>,
@@ -179,7 +179,7 @@ fn meanwhile(
     }
 }
 
-/// Goes on with operations while commits and checkpoints are on their way to the disk.
+/// Continues to run operations while commits and checkpoints are in flight.
 fn overlapping(seed: u64) {
     let mut random = SeededRandom::new(seed);
     let mut start = made(13, [512, 4096][random.below(2) as usize], 1);
@@ -190,7 +190,7 @@ fn overlapping(seed: u64) {
     medium.borrow_mut().left = random.below(2000);
     let mut rounds = random.below(60);
     let mut states = vec![model.clone()];
-    // Files whose content is on its way.
+    // Files with data writes in flight.
     let mut unsure = BTreeSet::new();
     let mut round = || -> Result<(), Failure> {
         for _ in 0..random.below(12) {
@@ -214,7 +214,7 @@ fn overlapping(seed: u64) {
         }
         mount.disk.flush()?;
         unsure.clear();
-        // In any order: they are ends of different things.
+        // The commit and the checkpoint are independent, so they may complete in either order.
         if !checkpoint.is_empty() && random.below(2) == 0 {
             mount.fs.checkpointed();
         }

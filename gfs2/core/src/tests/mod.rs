@@ -1,4 +1,4 @@
-//! File systems against a model, and disks that lose what was not flushed.
+//! Tests of the file system against a model, and on disks that lose unflushed writes.
 
 mod crashes;
 mod model;
@@ -18,7 +18,7 @@ type Memory = (u64, SparseBytes);
 const DIRECTORY: u32 = 0o40_755;
 const FILE: u32 = 0o100_644;
 
-/// A new file system in memory.
+/// Creates a file system in memory.
 fn made(mib: u64, block_bytes: u32, journals: u32) -> Memory {
     let mut disk = (mib << 20, SparseBytes::default());
     let plan = Plan::new(disk.0, Wishes { block_bytes, journals, ..Wishes::default() }).unwrap();
@@ -35,7 +35,7 @@ fn root<D: Disk>(mount: &Mount<D>) -> u64 {
     mount.file_system().system().superblock.root.addr
 }
 
-/// What a disk is once its journals are replayed; the disk stays as it is.
+/// Replays the journals and checks the file system, without modifying the disk.
 fn checked(disk: &mut dyn Disk) -> Report {
     let mut disk = Overlay::new(disk);
     let system = System::find(&mut disk).unwrap();

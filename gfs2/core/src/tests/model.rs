@@ -1,4 +1,4 @@
-//! Random operations, on a file system and on a model of it.
+//! Applies random operations to a file system and to a model of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -13,7 +13,7 @@ use crate::attributes::Expect;
 use crate::files::Settings;
 use crate::names::Taken;
 
-/// Where a file has content: at its beginning, and far behind.
+/// The offsets at which a file has data: the start, and a large offset.
 const PLACES: [u64; 2] = [0, 1 << 33];
 const LENGTH: u64 = 200_000;
 
@@ -36,12 +36,12 @@ impl Node {
     }
 }
 
-/// All inodes by their numbers.
+/// The expected state: all inodes, by inode number.
 #[derive(Clone, Default)]
 pub(super) struct Model {
     pub root: u64,
     pub nodes: BTreeMap<u64, Node>,
-    /// Files whose content was written to, since somebody emptied this.
+    /// Files whose data was modified since this set was last cleared.
     pub written: BTreeSet<u64>,
 }
 
@@ -77,7 +77,7 @@ fn name(random: &mut SeededRandom) -> Vec<u8> {
     format!("{number}{}", "-long".repeat(number as usize % 9)).into_bytes()
 }
 
-/// One random operation; `Err` where the disk failed.
+/// Runs one random operation. Returns `Err` if the disk failed.
 pub(super) fn step<D: Disk>(
     mount: &mut Mount<D>,
     model: &mut Model,
@@ -245,7 +245,7 @@ fn changed<D: Disk>(
                     .copy_from_slice(&bytes);
                 node.size = if length > 0 { node.size.max(end) } else { node.size };
             } else {
-                // A part of it may be there.
+                // The write may have partly succeeded.
                 let there = mount.read(at, offset, length as usize)?;
                 Rc::make_mut(&mut node.content[which])[start as usize..start as usize + there.len()]
                     .copy_from_slice(&there);
@@ -260,7 +260,7 @@ fn same<T: PartialEq + ?Sized>(found: &T, wanted: &T, what: &str, at: u64) -> Re
     if found == wanted { Ok(()) } else { Err(format!("{what} of {at}")) }
 }
 
-/// Whether the file system is what the model is, but for the content of some files.
+/// Compares the file system with the model, ignoring the data of the files in `but`.
 pub(super) fn compare<D: Disk>(
     mount: &mut Mount<D>,
     model: &Model,

@@ -1,4 +1,4 @@
-//! Single operations, with the right values of each.
+//! Tests of individual operations and their results.
 
 use gfs2_ondisk::{Flags, Owner, dirents};
 
@@ -7,7 +7,7 @@ use crate::attributes::Expect;
 use crate::files::Settings;
 use crate::names::Taken;
 
-/// Contents at the last byte of each height, and one byte further.
+/// Writes the last byte that each metadata tree height can address, and the byte after it.
 #[test]
 fn files_of_every_height() {
     for block_bytes in [512, 4096] {
@@ -40,7 +40,7 @@ fn files_of_every_height() {
     }
 }
 
-/// A directory goes from linear to hashed, leaves split, the table doubles, and all of it comes back.
+/// A directory converts from linear to hashed, its leaves split and its hash table doubles. Removing it frees all of its blocks.
 #[test]
 fn directories_grow_and_are_emptied() {
     for (block_bytes, count) in [(512, 3000), (1024, 3000), (4096, 12_000)] {
@@ -132,7 +132,7 @@ fn attributes_of_all_sizes() {
     }
 }
 
-/// The last free block can be used, df tells of none, and all comes back.
+/// The last free block can be allocated, df then reports no free space, and deleting the files frees their blocks.
 #[test]
 fn a_full_file_system() {
     let mut mount = mounted(made(14, 4096, 1));
@@ -207,7 +207,7 @@ fn renames() {
     assert_eq!(rename(top, "b", a, "file", Taken::Replace), Err(Refused::NotDirectory.into()));
     assert_eq!(rename(a, "file", top, "b", Taken::Refuse), Err(Refused::Exists.into()));
     assert_eq!(rename(a, "none", top, "x", Taken::Replace), Err(Refused::NotFound.into()));
-    // An empty directory gives way, another one comes along, and two change places.
+    // Replace an empty directory, exchange two entries, and move an entry to another directory.
     assert_eq!(rename(a, "in", top, "b", Taken::Replace), Ok(Some(b)));
     assert_eq!(rename(a, "file", top, "b", Taken::Exchange), Ok(None));
     assert_eq!(rename(top, "b", inside, "moved", Taken::Replace), Ok(None));
@@ -217,7 +217,7 @@ fn renames() {
     assert_eq!(check(&mut mount.close().unwrap()).unwrap().faults, []);
 }
 
-/// What was unlinked while it was open is freed by the next mount.
+/// The next mount frees files that were unlinked while open.
 #[test]
 fn unlinked_files_are_found_again() {
     let mut mount = mounted(made(24, 4096, 2));
@@ -240,7 +240,7 @@ fn unlinked_files_are_found_again() {
     assert_eq!((report.faults, report.unlinked.len()), (vec![], 0));
 }
 
-/// A disk that grew, more journals, and a copy that was made meanwhile.
+/// Grows the file system and adds journals while it is mounted, then checks a copy taken while it is frozen.
 #[test]
 fn more_room_and_more_journals_while_mounted() {
     for block_bytes in [512, 4096] {

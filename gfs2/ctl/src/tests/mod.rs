@@ -1,4 +1,4 @@
-//! The commands on files; each module has those of one command.
+//! Tests of the commands on image files, with one module per command.
 
 mod edit;
 mod fsck;
@@ -15,7 +15,7 @@ use crate::device::{Access, Device};
 
 type Command = fn(&[String], &mut Terminal<'_>) -> i32;
 
-/// A file in a folder of its own.
+/// An image file in its own directory.
 struct Image {
     folder: Folder,
     path: String,
@@ -36,7 +36,7 @@ impl Image {
         image
     }
 
-    /// `IMAGE` stands for its path, in `line` and in what is printed.
+    /// Runs a command. `IMAGE` stands for the image's path, both in `line` and in the output.
     fn run(&self, command: Command, line: &str, input: &str) -> (i32, String, String) {
         let words = std::iter::once("command").chain(line.split_whitespace());
         let args: Vec<String> = words.map(|word| word.replace("IMAGE", &self.path)).collect();
@@ -48,7 +48,7 @@ impl Image {
         Device::open(self.folder.root(), &self.path, access).unwrap()
     }
 
-    /// Locked as by a mount.
+    /// Locks the image as a mount would.
     fn in_use(&self) -> File {
         let file = File::open(&self.path).unwrap();
         rustix::fs::flock(&file, rustix::fs::FlockOperation::LockShared).unwrap();

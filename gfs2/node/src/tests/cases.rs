@@ -1,4 +1,4 @@
-//! What users of GFS2 have run into, each as a short story.
+//! Short scenarios based on problems that GFS2 users have encountered.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -34,7 +34,7 @@ pub fn pair(seed: u64) -> (Rc<World>, Rc<Life>, Rc<Life>) {
     (world, a, b)
 }
 
-/// Has a user do something that succeeds.
+/// Runs `work` as a simulated user and expects it to succeed.
 pub fn by<T: 'static>(life: &Rc<Life>, work: impl AsyncFnOnce(&mut User<'_>) -> Done<T> + 'static) -> T {
     let done = life.world().on(life, async |life| {
         let mut user = User::new(life, PLAIN);
@@ -49,7 +49,8 @@ pub fn key(user: &User<'_>, name: &str) -> (FileId, Vec<u8>) {
     (user.node.root(), name.into())
 }
 
-/// Past the oracle: a file of user 1 with so many blocks of content, or as many as there is room for; and why it has no more.
+/// Creates a file owned by user 1, bypassing the oracle, and writes up to `blocks` blocks to it. Returns the file and the error,
+/// if any, that stopped the writes.
 pub async fn fill(life: &Life, name: &str, blocks: usize) -> (Option<FileId>, Option<Error>) {
     let (node, new) = (life.node(), New { mode: FILE, uid: 1, gid: 1, ..New::default() });
     let file = match node.create(node.root(), name.as_bytes(), &Making { new, umask: 0 }).await {
@@ -182,7 +183,8 @@ fn a_fence_that_fails_holds_up_only_what_the_lost_node_had() {
     conclude(&world);
 }
 
-/// Each node wants a file once, at about the same time, and then does nothing that would make up for a wish that was lost.
+/// Each node accesses a file once, at about the same time, and then stays idle, so that no later request can mask a lost glock
+/// request.
 pub fn wishes_cross(seed: u64) {
     let world = cluster(seed, 3);
     let lives = [1, 2, 3].map(|id| world.mount(id));
@@ -204,7 +206,7 @@ fn no_wish_for_a_glock_is_lost_in_any_order() {
     world::each_seed(5, wishes_cross);
 }
 
-/// One node is fenced while the master of its journal's glock is not.
+/// One node is fenced while the master of its journal's glock is still unfenced.
 pub fn two_are_lost(seed: u64) {
     let world = cluster(seed, 3);
     let [a, b, c] = [1, 2, 3].map(|id| world.mount(id));
@@ -225,7 +227,7 @@ fn a_journal_is_replayed_although_its_glock_was_refused() {
     two_are_lost(0);
 }
 
-/// The disk sits on an append while somebody asks for a commit, and then the power goes.
+/// The disk stalls an append while a commit is requested, and then power is cut.
 pub fn content_is_late(seed: u64) {
     let world = cluster(seed, 2);
     let life = world.mount(1);
@@ -466,7 +468,7 @@ fn a_spectator_sees_what_others_write_and_writes_nothing() {
     assert_eq!(world.on(&spectator, async |life| fill(life, "f", 1).await).1, Some(Refused::ReadOnly.into()));
 }
 
-/// Two nodes that hand a directory and a file to each other.
+/// The workload of one of two nodes that contend for a directory and a file.
 async fn short_story(mut user: User<'_>) -> Done {
     let (name, byte) = (key(&user, "f"), user.who as u8 + 1);
     let own = user.provide(&key(&user, &format!("f{byte}")), FILE).await?;
@@ -479,7 +481,8 @@ async fn short_story(mut user: User<'_>) -> Done {
     user.commit().await
 }
 
-/// Ends one node, or all, at that write, and the one who replays at a later one; whether the story has as many writes.
+/// Crashes one node, or all nodes, at the given write, and crashes the node that replays the journal at a later write. Returns
+/// whether the workload reached that write.
 fn crash_at(write: u64, is_total: bool) -> bool {
     let (world, a, b) = pair(4);
     for life in [&a, &b] {
