@@ -8,7 +8,7 @@ use crate::*;
 
 const GEOMETRY: Geometry = Geometry { block_bytes: 4096 };
 
-/// The sizes that GFS2's documents and tools name, for blocks of 4 KiB.
+/// The sizes that the GFS2 documentation and tools give for 4 KiB blocks.
 #[test]
 fn sizes() {
     assert_eq!(GEOMETRY.stuffed_bytes(), 3864);
@@ -57,7 +57,7 @@ fn fields_lie_beside_each_other_and_inside() {
     }
 }
 
-/// Reads and writes a structure over other bytes: its fields come along, and nothing else changes.
+/// Decodes a structure and encodes it into a different buffer. Checks that its fields are copied and that no other byte changes.
 fn rewritten(bytes: &[u8], over: u8, fields: &[Field], write: impl Fn(&[u8], &mut [u8])) {
     let mut other = vec![over; bytes.len()];
     write(bytes, &mut other);
@@ -79,7 +79,7 @@ proptest! {
         rewritten(&bytes, over, Quota::FIELDS, |from, to| Quota::read(from).write(to));
     }
 
-    /// Names come and go as in a list, in a block of a leaf and of a dinode.
+    /// Inserting and removing directory entries matches a model list, both in a leaf block and in a dinode block.
     #[test]
     fn names_as_in_a_list(steps in prop::collection::vec((any::<bool>(), 1u8..60, 0usize..40), 1..120), leaf: bool) {
         let start = if leaf { Leaf::BYTES } else { Dinode::BYTES };
@@ -163,7 +163,7 @@ proptest! {
         prop_assert_eq!(group::count(&bitmap, end), counts);
     }
 
-    /// Each block of a planned group has a place of its own, and the group takes no more than it may.
+    /// Each block of a planned resource group has its own bitmap position, and the group stays within its allotted size.
     #[test]
     fn groups_of_any_size(blocks in 2u32..200_000, shift in 0u32..4) {
         let geometry = Geometry::new(512 << shift).unwrap();

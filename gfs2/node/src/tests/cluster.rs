@@ -1,4 +1,4 @@
-//! Nodes on one disk, what goes between them, and what befalls them.
+//! A simulated cluster: nodes that share one disk, the messages between them, and injected failures.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -22,9 +22,9 @@ use super::oracle::Oracle;
 use crate::node::State;
 use crate::{Error, FileId, Glock, Job, Node, Settings, Told, Wish};
 
-/// Microseconds after which the disk has done with all that a node gave it.
+/// The time, in microseconds, within which the disk completes all requests that a node has submitted.
 pub const DRAINED: u64 = 70_000;
-/// For how long anything is waited for.
+/// The timeout for every wait.
 const PATIENCE: Duration = Duration::from_secs(90);
 
 pub enum Event {
@@ -53,9 +53,9 @@ pub struct World {
     random: RefCell<SeededRandom>,
     time: RefCell<Timeline<Event>>,
     manager: RefCell<Manager>,
-    /// When the last message about a glock arrives, to the lock manager and from it.
+    /// The arrival time of the latest message for each node and glock, in each direction (to or from the lock manager).
     wires: RefCell<BTreeMap<(Who, Glock, bool), Mono>>,
-    /// One message in so many is late.
+    /// One message in this many is delayed.
     late_one_in: u64,
 }
 
@@ -71,7 +71,7 @@ impl Drop for World {
 }
 
 impl World {
-    /// With `settings.node`, each mount has a number of its own there.
+    /// If `settings.node` is set, each mount replaces it with its own node ID.
     pub fn new(seed: u64, shape: Shape, settings: Settings) -> Rc<World> {
         let (mut random, image) = (SeededRandom::new(seed), image(shape));
         let sector = if random.one_in(2) { 512 } else { shape.block_bytes };
@@ -124,7 +124,7 @@ impl World {
         self.random.borrow_mut().pick(of)
     }
 
-    /// Microseconds that a message takes.
+    /// Returns a random message latency in microseconds.
     pub fn delay(&self) -> u64 {
         self.below(if self.one_in(self.late_one_in) { 8000 } else { 200 })
     }
@@ -141,12 +141,12 @@ impl World {
         Rc::clone(&self.lives.borrow()[who])
     }
 
-    /// Those that are run.
+    /// Returns the mounts that are still running.
     pub fn running(&self) -> Vec<Rc<Life>> {
         self.lives.borrow().iter().filter(|life| !life.is_dead.get()).cloned().collect()
     }
 
-    /// Plans an arrival, not before `least`; when that is.
+    /// Schedules an event to arrive no earlier than `least`, and returns its arrival time.
     fn carry(&self, least: Mono, event: Event) -> Mono {
         let at = least.max(self.now() + Duration::from_micros(self.delay()));
         self.time.borrow_mut().at(at, event);
@@ -166,7 +166,7 @@ impl World {
         life.wishes_at.set(life.wishes_at.get().max(at));
     }
 
-    /// Behind all that the node has sent.
+    /// Sends an event, ordered after everything that the node has already sent.
     pub fn send(&self, life: &Life, event: Event) {
         life.wishes_at.set(self.carry(life.wishes_at.get(), event));
     }
@@ -240,7 +240,7 @@ impl World {
         }
     }
 
-    /// Runs the world until `is_done`, or until `end`; whether it is done.
+    /// Runs the simulation until `is_done` returns true or the time reaches `end`. Returns whether `is_done` was satisfied.
     pub fn run_until(&self, end: Mono, mut is_done: impl FnMut() -> bool) -> bool {
         loop {
             let mut deadline = Mono::NEVER;
@@ -277,7 +277,7 @@ impl World {
         self.run_until(self.now() + Duration::from_micros(micros), || false);
     }
 
-    /// Runs it until something is so, which it has to come to.
+    /// Runs the simulation until `is_done` returns true, and panics on timeout.
     pub fn reach(&self, what: &str, is_done: impl FnMut() -> bool) {
         if !self.run_until(self.now() + PATIENCE, is_done) {
             let state = |life: &Rc<Life>| {
@@ -296,7 +296,7 @@ impl World {
         }
     }
 
-    /// Begins something on a node; its result will be there.
+    /// Starts `work` on a node. The returned cell receives its result.
     pub fn begin<T: 'static>(
         &self,
         life: &Rc<Life>,
@@ -322,7 +322,7 @@ impl World {
         self.finish(&self.begin(life, work))
     }
 
-    /// A node that is about to mount.
+    /// Starts a node, without mounting yet.
     pub fn boot(self: &Rc<Self>, id: u32) -> Rc<Life> {
         self.boot_with(id, &self.settings)
     }
@@ -373,7 +373,7 @@ impl World {
         life.kernel.replace(Kernel::default());
     }
 
-    /// Others lose a node, and fence it after so many microseconds, or never.
+    /// Makes the other nodes detect a node's failure, and fence it after `fence` microseconds, or never if `fence` is `None`.
     fn lose(&self, life: &Life, fence: Option<u64>) {
         let (noticed, families) =
             (self.below(20_000), self.pick(&[0, 0xff, self.below(256) as u8, self.below(256) as u8]));
@@ -387,7 +387,7 @@ impl World {
         self.lose(life, fence);
     }
 
-    /// A node goes on without its lease, and hears only later that it was fenced.
+    /// Isolates a node: it keeps running without its lease, and learns only later that it was fenced.
     pub fn cut_off(&self, life: &Life, fence: u64) {
         self.note(life.who, format_args!("is cut off"));
         life.has_lease.set(false);
@@ -397,7 +397,7 @@ impl World {
         self.after(DRAINED + self.below(2 * fence + 1), Event::Tell(life.who, Told::Lost));
     }
 
-    /// All nodes end, and the disk loses its cache.
+    /// Stops all nodes and drops the disk's write cache.
     pub fn cut_power(&self) {
         self.note(0, format_args!("the power goes"));
         self.running().iter().for_each(|life| self.stop(life));
@@ -407,7 +407,7 @@ impl World {
     }
 }
 
-/// Without the bytes of values and words.
+/// Formats a message, truncated to leave out lock values and payload bytes.
 fn short<T: fmt::Debug>(message: &T) -> impl fmt::Display {
     struct Short<'a, T>(&'a T);
     impl<T: fmt::Debug> fmt::Display for Short<'_, T> {

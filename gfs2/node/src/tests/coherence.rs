@@ -1,4 +1,4 @@
-//! Programs on two nodes that depend on the kernel's copy of a size, a mode or a page.
+//! Tests of programs on two nodes that depend on the kernel's cached size, mode or pages.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -22,7 +22,7 @@ use crate::{
 const DELAY: u64 = 20_000;
 const RECORD: usize = 100;
 
-/// Two nodes that have one empty file open.
+/// Creates two nodes that both have the same empty file open.
 fn shared_file(seed: u64) -> (Rc<World>, [Rc<Life>; 2], FileId) {
     let (world, a, b) = pair(seed);
     let [file, _] = [&a, &b].map(|life| {
@@ -56,7 +56,8 @@ async fn read(life: &Life, file: FileId, len: usize, is_cached: bool) -> Vec<u8>
     chunks.iter().flat_map(|chunk| chunk.iter().copied()).collect()
 }
 
-/// Under a lock that is not the file's, each node seeks to the end and writes or truncates. Other programs keep the glock moving.
+/// Serialized by an external lock, each node seeks to the end of the file and writes or truncates. Other programs keep the glock
+/// moving between the nodes.
 pub fn records_are_written_at_the_end(seed: u64) {
     let (world, lives, file) = shared_file(seed);
     let is_over = Rc::new(Cell::new(false));
@@ -123,7 +124,8 @@ fn the_size_of_an_open_file_follows_without_a_request() {
     world::each_seed(5, an_open_file_is_resized);
 }
 
-/// One system call of three requests, with O_APPEND or with RWF_APPEND, which the requests do not show.
+/// Simulates one system call that is split into three requests. It uses either O_APPEND or RWF_APPEND, which is not visible in
+/// the requests.
 async fn append_in_pieces(life: &Life, file: FileId, tag: u8, has_flag: bool) {
     let (node, call) = (life.node(), WriteCall { thread: USER, serial: tag.into() });
     let mut offset = life.inode(file, |inode| inode.i_size);

@@ -1,4 +1,4 @@
-//! What users do with the content of files, through their kernel and past it.
+//! Simulated user operations on file data, both through the kernel's cache and bypassing it.
 
 use std::collections::BTreeSet;
 
@@ -11,9 +11,9 @@ use super::oracle::{Bytes, Edit};
 use super::users::{Done, Ended, FILE, User};
 use crate::{Changes, Error, FileId, Refused, Root, Writing};
 
-/// More than any file has.
+/// A length that exceeds the size of every file.
 const ALL: usize = 1 << 22;
-/// Of the log: no sector is smaller, so none is cut short on a full disk.
+/// The size of a record in the shared log file. No sector is smaller, so a full disk never truncates a record.
 const RECORD: usize = 104;
 
 pub fn bufs(bytes: &[u8]) -> Bufs {
@@ -124,7 +124,7 @@ impl User<'_> {
 
     async fn change_claimed(&self, file: FileId, maps: bool) -> Done {
         let (choice, at, len) = (self.world.below(20), self.place(), self.length());
-        // Where an append lands depends on what a crash has left.
+        // The offset of an append depends on what survived a crash.
         if self.oracle()?.certain(file).is_none() || choice < 2 {
             let bytes = self.read(file, (0, ALL)).await?;
             self.oracle()?.resolve(file, bytes);
@@ -175,7 +175,7 @@ impl User<'_> {
         Ok(())
     }
 
-    /// `work` says whether it has done all of it.
+    /// Applies an edit and records it in the oracle. `work` returns whether it applied the whole edit.
     pub async fn edit(
         &self,
         file: FileId,
@@ -239,7 +239,7 @@ impl User<'_> {
         self.edit(file, Edit::Write(page * PAGE, bytes.ok_or(Ended)?), work).await
     }
 
-    /// All append to one file, at the same time.
+    /// Appends to or reads the log file, which all users share concurrently.
     pub async fn log(&mut self) -> Done {
         let file = self.provide(&(self.node.root(), b"log".to_vec()), FILE).await?;
         if self.world.one_in(5) { self.read_log(file).await.map(drop) } else { self.append(file).await }
@@ -255,7 +255,7 @@ impl User<'_> {
         Ok(())
     }
 
-    /// How many records it has.
+    /// Verifies the log file and returns its number of records.
     pub async fn read_log(&self, file: FileId) -> Done<usize> {
         let turn = self.oracle()?.turn();
         let (bytes, mut tags) = (self.fetch(file, (0, ALL), false).await?, BTreeSet::new());
@@ -274,7 +274,7 @@ impl User<'_> {
         Ok(tags.len())
     }
 
-    /// Looks at everything, while nobody changes anything.
+    /// Reads and verifies the whole file system. No changes may run concurrently.
     pub async fn survey(&mut self) -> Done {
         let mut directories = vec![self.node.root()];
         while let Some(at) = directories.pop() {

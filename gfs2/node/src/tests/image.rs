@@ -1,4 +1,4 @@
-//! File systems that worlds begin with, and the disk as jobs and the checker see it.
+//! Initial file system images for the simulation, and views of the disk for jobs and the checker.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,10 +14,10 @@ use gfs2_ondisk::{Disk, Overlay};
 use world::FaultDevice;
 
 const PAGE: usize = 4096;
-/// Blocks of the groups that are added to the smallest file system.
+/// The size, in blocks, of each resource group that is added to the minimal file system.
 pub const GROUP: u64 = 256;
 
-/// What a file system is like.
+/// The layout of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shape {
     pub block_bytes: u32,
@@ -25,7 +25,7 @@ pub struct Shape {
     pub groups: u64,
 }
 
-/// Its size, and the runs of it that are not zeroes.
+/// A disk image: its size and its non-zero extents.
 pub type Image = (u64, Vec<(u64, Vec<u8>)>);
 
 thread_local! {
@@ -63,7 +63,8 @@ fn make(Shape { block_bytes, journals, groups }: Shape) -> Image {
     (disk.0, runs)
 }
 
-/// Leaves one header in each journal, so that it is quick to load; and that near the end, so that short stories go around it.
+/// Leaves a single log header in each journal, so that it loads quickly. The header is near the end, so that even short scenarios
+/// wrap around.
 fn thin_out(disk: &mut (u64, SparseBytes)) {
     let system = System::find(disk).unwrap();
     let bytes = system.geometry.bytes();
@@ -77,7 +78,7 @@ fn thin_out(disk: &mut (u64, SparseBytes)) {
     }
 }
 
-/// What reads of a device give at this moment.
+/// A read-only view of the data that the device currently returns to reads.
 pub struct Visible(pub FaultDevice);
 
 impl Disk for Visible {
@@ -102,14 +103,14 @@ impl Disk for Visible {
     }
 }
 
-/// A write; none: a flush.
+/// A write, or `None` for a flush.
 pub type Deed = Option<(u64, Vec<u8>)>;
 
-/// Notes what a job does, so that the device can be given one step after the other.
+/// Records a job's writes and flushes, so that they can be submitted to the device one at a time.
 pub struct Noting {
     pub disk: Overlay<Visible>,
     pub deeds: Vec<Deed>,
-    /// So many requests succeed before one fails.
+    /// The number of requests that succeed before one fails.
     pub good: Option<u64>,
 }
 
@@ -144,7 +145,7 @@ impl Disk for Noting {
     }
 }
 
-/// The checker has nothing against a device, with `replays` once its journals are replayed. The device stays as it is.
+/// Asserts that the checker finds no fault, after replaying the journals if `replays` is set. Does not modify the device.
 pub fn checked(device: &FaultDevice, replays: bool) -> Report {
     let mut disk = Overlay::new(Visible(device.clone()));
     if replays {

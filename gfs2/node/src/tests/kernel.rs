@@ -1,7 +1,8 @@
-//! A node's kernel: it keeps attributes and pages until it is told not to, and locks pages while their requests are not answered.
+//! A model of a node's kernel. It caches attributes and pages until they are invalidated, and keeps a page locked while a request
+//! for it is outstanding.
 //!
-//! As fs/fuse does, it discards a GETATTR reply if the inode's attribute version changed between the request and the moment at which the
-//! caller runs again, and it uses `i_size` without asking for faults, writeback and the offset of an append.
+//! Like fs/fuse, it discards a GETATTR reply if the inode's attribute version changed between the request and the moment at which
+//! the caller runs again. It also uses `i_size` without revalidation for faults, writeback and the offset of an append.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -20,29 +21,29 @@ pub const PAGE: usize = 4096;
 /// The threads that send GETATTR.
 pub const USER: u32 = 1;
 pub const HELPER: u32 = 2;
-/// A page was unlocked.
+/// Signaled when a page is unlocked.
 pub const PAGES: Topic = Topic::Number(u64::MAX);
 
 #[derive(Debug, Default)]
 pub struct Inode {
     pub lookups: u64,
-    /// Users that are at it: it is not forgotten meanwhile.
+    /// The number of active users. The kernel does not forget an inode that is in use.
     pub users: u32,
     /// The size, while the attributes are valid.
     pub size: Option<u64>,
-    /// What the kernel uses, whether or not the attributes are valid.
+    /// The size that the kernel uses, whether or not the attributes are valid.
     pub i_size: u64,
     pub i_mode: u32,
     /// `attr_version`: counts invalidations, writes and replies that were applied.
     pub version: u64,
-    /// That it goes by without a question, and until when.
+    /// The cached owner, which the kernel uses without revalidation, and its expiry time.
     pub owner: Option<(u32, Mono)>,
     pub pages: BTreeMap<usize, Vec<u8>>,
     pub locked: BTreeSet<usize>,
     pub dirty: BTreeSet<usize>,
     /// A dirty page could not be written.
     pub has_failed: bool,
-    /// Changes by this node's users: what was read beside one is not kept.
+    /// Counts changes by this node's users. A page that was read concurrently with a change is not cached.
     pub changes: u64,
 }
 
@@ -117,7 +118,7 @@ impl Life {
         Ok(self.inode(file, |inode| (inode.i_size, inode.i_mode)))
     }
 
-    /// What the helper process does for [`crate::Host::grow_size`], or without a size for [`crate::Host::reload_size`].
+    /// Simulates the helper process: [`crate::Host::grow_size`] if `size` is given, otherwise [`crate::Host::reload_size`].
     pub fn resize(self: &Rc<Self>, number: u64, file: FileId, size: Option<u64>) {
         let is_known = self.kernel.borrow().inodes.contains_key(&file);
         if is_known && size.is_none() {
@@ -148,7 +149,7 @@ impl Life {
         self.node().tasks.wake(PAGES);
     }
 
-    /// Writes a page that is locked, if it is dirty, and unlocks it.
+    /// Writes back a locked page if it is dirty, and unlocks it.
     pub async fn launder(&self, file: FileId, page: usize) {
         let dirty =
             self.inode(file, |inode| inode.dirty.contains(&page).then(|| Buf::copy_of(&inode.pages[&page])));
@@ -165,7 +166,7 @@ impl Life {
         self.unlock_page(file, page);
     }
 
-    /// Lets each pass go on as far as it can; whether anything came of that.
+    /// Advances each page invalidation pass as far as possible. Returns whether any progress was made.
     pub fn go_on_with_passes(self: &Rc<Self>) -> bool {
         let (mut any, mut passes) = (false, std::mem::take(&mut self.kernel.borrow_mut().passes));
         passes.retain_mut(|pass| {

@@ -1,4 +1,4 @@
-//! One mount of one node: its surroundings, and its way to the disk.
+//! One mount on one simulated node: its host environment and its channel to the disk.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -24,20 +24,20 @@ pub struct Life {
     pub channel: Rc<dyn Channel>,
     pub kernel: RefCell<Kernel>,
     pub is_mounted: Cell<bool>,
-    /// The oracle has written it off.
+    /// The oracle treats this mount as ended.
     pub is_over: Cell<bool>,
-    /// It is not run any more.
+    /// The simulation no longer runs this mount.
     pub is_dead: Cell<bool>,
-    /// The lock manager has nothing of it.
+    /// The lock manager holds no state for this mount.
     pub is_out: Cell<bool>,
     pub is_closing: Cell<bool>,
-    /// It has a reason to withdraw.
+    /// A fault was injected, so this mount is allowed to withdraw.
     pub is_hurt: Cell<bool>,
     pub has_lease: Cell<bool>,
-    /// So many of its next requests fail.
+    /// The number of upcoming disk requests that will fail.
     pub errors: Cell<u32>,
     pub users: Cell<u32>,
-    /// When it has heard all news so far, and when the lock manager all its wishes.
+    /// When this mount will have received all events sent so far. `wishes_at` is the same for its requests to the lock manager.
     pub news_at: Cell<Mono>,
     pub wishes_at: Cell<Mono>,
     pub jobs: RefCell<Vec<(u64, VecDeque<Deed>)>>,

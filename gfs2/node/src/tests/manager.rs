@@ -1,4 +1,4 @@
-//! A lock manager with the rules of ha/dlm. It knows no time: the world carries what it says.
+//! A model lock manager that follows the rules of ha/dlm. It has no notion of time; the simulation delivers its messages.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,15 +7,16 @@ use world::Dice;
 
 use crate::{Glock, Mode, Told, Value, Wish};
 
-/// One mount of one node, by its number.
+/// The index of one mount on one node.
 pub type Who = usize;
 
 #[derive(Debug, Default)]
 struct Resource {
-    /// What each has, and the most that it was told of since its grant.
+    /// For each holder, the granted mode and the highest blocked mode that it has been notified of since the grant.
     holders: BTreeMap<Who, (Option<Mode>, Option<Mode>)>,
     queue: VecDeque<(Who, Mode)>,
-    /// Who shares it and waits to have it alone, before all others; no longer than until another node wants that, too.
+    /// A shared holder that waits, ahead of the queue, to convert to exclusive. The conversion fails as soon as another node also
+    /// requests exclusive mode.
     upgrade: Option<Who>,
     is_spoilt: bool,
     value: Value,
@@ -45,7 +46,7 @@ impl Resource {
 pub struct Manager {
     resources: BTreeMap<Glock, Resource>,
     pub feared: BTreeSet<Who>,
-    /// A bit for each family of glocks whose master is among these.
+    /// One bit for each shard of glocks whose master has failed and is not yet fenced.
     stalled: u8,
     pub out: Vec<(Who, Glock, Told)>,
 }
@@ -133,7 +134,7 @@ impl Manager {
         }
     }
 
-    /// A node is lost, and was the master of those families.
+    /// Handles the failure of a node that was the master of the shards in `families`.
     pub fn fear(&mut self, who: Who, families: u8, random: &mut SeededRandom) {
         self.feared.insert(who);
         self.stalled |= families;
@@ -141,7 +142,7 @@ impl Manager {
         self.settle_all(random);
     }
 
-    /// It has left, or is fenced.
+    /// Releases the locks of a node that has left or has been fenced.
     pub fn free(&mut self, who: Who, random: &mut SeededRandom) {
         self.feared.remove(&who);
         if self.feared.is_empty() {
@@ -164,14 +165,14 @@ impl Manager {
             .for_each(|glock| self.settle(glock, random));
     }
 
-    /// Who waits for whom, in words.
+    /// Describes the waiters and holders of each contended glock.
     pub fn waits(&self) -> String {
         let waited = self.resources.iter().filter(|(_, resource)| !resource.queue.is_empty());
         waited.map(|(glock, r)| format!("{glock:?}: {:?} wait for {:?}\n", r.queue, r.holders)).collect()
     }
 }
 
-/// Glocks with the same bit have the same master.
+/// Returns the bit of the glock's shard. Glocks in the same shard have the same master.
 pub fn family(glock: Glock) -> u8 {
     let (kind, number) = glock.numbers();
     1 << ((u64::from(kind) + number) % 8)

@@ -1,6 +1,7 @@
-//! Simulated worlds: nodes on one disk that forgets and tears, each with a kernel and users, under a lock manager that takes its time.
+//! Simulation tests. Nodes, each with a kernel and users, share a disk that loses and tears writes, and a lock manager with
+//! random latency.
 //!
-//! `SEED=7 TRACE=1 cargo test -p plinth-gfs2-node worlds -- --nocapture` tells one of them; `SEEDS=10000` runs many.
+//! `SEED=7 TRACE=1 cargo test -p plinth-gfs2-node worlds -- --nocapture` traces one simulation, and `SEEDS=10000` runs many.
 
 mod cases;
 mod cluster;
@@ -29,7 +30,7 @@ fn a_seed_is_the_same_world_each_time() {
     (0..3).for_each(|seed| assert_eq!(story(seed), story(seed)));
 }
 
-/// A world that fails without a rule.
+/// Returns a scenario and a seed that fail if `rule` is disabled.
 fn witness(rule: Rule) -> (fn(u64), u64) {
     let story = |seed| _ = story(seed);
     match rule {
@@ -91,7 +92,7 @@ fn each_rule_is_missed_where_it_is_broken() {
     for rule in rules {
         let (world, first) = witness(rule);
         BROKEN.set(Some(rule));
-        // Any change of a node gives a seed another story: those behind it are tried then.
+        // Any change to the node's code changes what a seed produces, so try the following seeds too.
         let seed = (first..first + 300).find(|seed| world::caught(|| world(*seed)).is_err());
         BROKEN.set(None);
         world(seed.unwrap_or_else(|| panic!("no world misses {rule:?}")));

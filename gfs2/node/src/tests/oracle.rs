@@ -1,7 +1,9 @@
-//! What users may see of one file system, whose nodes can lose what they have neither synced nor handed on.
+//! The oracle: the states that users may observe in a file system whose nodes can lose changes that they have neither synced nor
+//! passed to another node.
 //!
-//! An operation on names or attributes answers in the turn in which it takes effect, so these are checked in the order of the answers. The content of a
-//! file is changed by one user at a time, and read by any: each byte has to be that of a state which the file may have had meanwhile.
+//! An operation on names or attributes returns in the same step in which it takes effect, so these operations are checked in
+//! completion order. File data is changed by one user at a time and read by any user. Each byte read must match a state that the
+//! file may have had during the read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -11,7 +13,8 @@ use base::Mono;
 use super::manager::Who;
 use crate::{FileId, Range};
 
-/// What something may be, and what it may be again if a node ends: since which turn.
+/// The possible current values of an item. `unsure` holds the values to which it may revert if a node crashes, with the step of
+/// the change.
 #[derive(Debug)]
 struct Maybe<T> {
     now: Vec<T>,
@@ -82,7 +85,7 @@ struct Content {
     states: Maybe<Bytes>,
     editor: Option<Who>,
     edit: Option<Edit>,
-    /// States that became possible, for reads that are under way.
+    /// The states that have become possible, for checking reads in flight.
     history: Vec<Bytes>,
 }
 
@@ -96,7 +99,7 @@ impl Content {
     }
 }
 
-/// A read that has begun.
+/// A read in flight.
 pub struct Watch {
     file: FileId,
     states: Vec<Bytes>,
@@ -112,9 +115,9 @@ pub struct Oracle {
     turn: u64,
     facts: BTreeMap<Key, Maybe<Option<u64>>>,
     contents: BTreeMap<FileId, Content>,
-    /// Until when kernels go by names.
+    /// When each kernel's cached directory entries expire.
     pub leases: BTreeMap<(Key, Who), Mono>,
-    /// Records of the common log whose appends were answered; by whom, where they may still be lost.
+    /// The acknowledged records of the shared log file. A record that could still be lost includes the mount that appended it.
     pub records: BTreeMap<u64, (Option<Who>, u64)>,
     pub locks: Vec<(Who, FileId, Range)>,
 }
@@ -129,7 +132,7 @@ impl Oracle {
         self.facts.entry(key.clone()).or_insert_with(|| Maybe::new(None))
     }
 
-    /// A node has found something that `fits`; what that may be.
+    /// Records that a node observed a value that satisfies `fits`. Returns the values that remain possible.
     pub fn found(&mut self, by: Who, key: &Key, fits: impl Fn(Option<u64>) -> bool) -> Vec<Option<u64>> {
         let fact = self.fact(key);
         let before = fact.now.clone();
@@ -152,7 +155,7 @@ impl Oracle {
         self.fact(key).set(by, turn, values);
     }
 
-    /// The names, or attributes, that were ever asked for there.
+    /// Returns the names, or the attributes, that have ever been accessed in the given inode.
     pub fn keys(&self, of: FileId, are_attributes: bool) -> BTreeSet<Vec<u8>> {
         let all = self.facts.range((of, Vec::new())..).take_while(|((file, _), _)| *file == of);
         all.map(|((_, name), _)| name.clone())
@@ -164,7 +167,7 @@ impl Oracle {
         self.facts.values().any(|fact| fact.now == [Some(file.0)])
     }
 
-    /// Its number may be that of a file which a crash took.
+    /// Records a new file. It may reuse the number of a file that was lost in a crash.
     pub fn made(&mut self, file: FileId) {
         self.facts.retain(|(of, _), _| *of != file);
         let states = Maybe::new(Bytes::default());
@@ -175,7 +178,7 @@ impl Oracle {
         self.contents.get_mut(&file).expect("a file that nobody made")
     }
 
-    /// Makes a user the one who changes a file, unless another one is.
+    /// Makes a user the file's only writer. Returns false if the file already has a writer.
     pub fn claim(&mut self, by: Who, file: FileId) -> bool {
         let editor = &mut self.content(file).editor;
         editor.is_none() && editor.replace(by).is_none()
@@ -190,7 +193,7 @@ impl Oracle {
         (now.len() == 1).then(|| Rc::clone(&now[0]))
     }
 
-    /// The one who may change a file has read all of it.
+    /// Records that the file's writer has read the whole file, which determines its state.
     pub fn resolve(&mut self, file: FileId, bytes: Vec<u8>) {
         let content = self.content(file);
         content.states.now = vec![Rc::new(bytes)];
@@ -221,7 +224,7 @@ impl Oracle {
         Watch { file, states: content.possible(), from: content.history.len(), turn }
     }
 
-    /// A read has given `bytes` for `len` bytes at `at`.
+    /// Checks the `bytes` returned by a read of `len` bytes at offset `at`.
     pub fn read(&mut self, by: Who, watch: Watch, (at, len): (usize, usize), bytes: &[u8]) {
         let Watch { file, mut states, from, turn } = watch;
         let content = self.content(file);
@@ -254,7 +257,8 @@ impl Oracle {
         assert!(fits, "{by} finds {file:?} with {size} bytes, not {sizes:?}");
     }
 
-    /// What a node did until that turn is on the medium: to the content of one file, or to anything.
+    /// Records that a node's changes up to step `turn` are persisted: those to the data of `file`, or all changes if `file` is
+    /// `None`.
     pub fn synced(&mut self, by: Who, turn: u64, file: Option<FileId>) {
         if let Some(file) = file {
             return self.content(file).states.synced(by, turn);
@@ -266,7 +270,7 @@ impl Oracle {
         }
     }
 
-    /// Nothing that a mount says counts any more.
+    /// Ends a mount. Its later results are ignored.
     pub fn end(&mut self, of: Who) {
         self.facts.values_mut().for_each(|fact| fact.end(of));
         for content in self.contents.values_mut() {

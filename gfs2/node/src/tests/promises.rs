@@ -1,4 +1,4 @@
-//! What the manual promises beside the content of files, each as a short story.
+//! Short scenarios for the manual's guarantees other than those about file data.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -34,7 +34,7 @@ fn lookup(life: &Rc<Life>, name: &'static str) -> Option<crate::Found> {
     life.world().on(life, async |life| life.node().lookup(life.node().root(), name.as_bytes()).await).unwrap()
 }
 
-/// Also where a node that lends names is lost, and not fenced.
+/// Changes a file's owner, including while a node with cached directory entries has failed and is not fenced.
 pub fn a_file_is_given_away(seed: u64) {
     let (world, a, b) = pair(seed);
     let file = by(&a, async |user| user.provide(&key(user, "f"), FILE).await);
@@ -56,7 +56,7 @@ fn no_kernel_goes_by_an_old_owner() {
     world::each_seed(3, a_file_is_given_away);
 }
 
-/// As mail is delivered and fetched.
+/// Renames a file as mail delivery and retrieval do.
 pub fn a_lent_name_is_moved(seed: u64) {
     let (world, a, b) = pair(seed);
     let [from, to] =
@@ -146,7 +146,7 @@ fn it_is_mounted_again_where_the_power_went_in_the_checkpoint_of_new_groups_or_a
     }
 }
 
-/// User 1, in group 1 alone, and with this capability.
+/// User 1, who is a member of group 1 only and has the given capability.
 pub struct User(pub Option<Capability>);
 
 impl Caller for User {
@@ -260,7 +260,8 @@ fn a_write_that_a_crash_took_does_not_show_in_a_gap() {
     assert!(read.len() > PIECES as usize && read.iter().all(|chunk| chunk.iter().all(|byte| *byte == 0)));
 }
 
-/// Blocks of the disk that have what [`fill`] writes, and were not discarded: the disk may keep those.
+/// Counts the disk blocks that hold the pattern written by [`fill`]. Discarded blocks are excluded, because the disk may retain
+/// their data.
 fn filled(life: &Life) -> usize {
     let world = life.world();
     let is_filled = |at: &u64| {

@@ -1,4 +1,4 @@
-//! Whole worlds from one seed.
+//! Complete simulations, each generated from one seed.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -52,7 +52,7 @@ impl Story {
         Story { world, habits, nodes }
     }
 
-    /// Mounts where a node has no mount, and gives users to those that have none.
+    /// Mounts on nodes that have no mount, and starts users on mounts that have none.
     fn populate(&self) {
         let (world, habits) = (&self.world, self.habits);
         for id in 1..=self.nodes {
@@ -67,7 +67,7 @@ impl Story {
                 _ if world.one_in(4) => {}
                 _ => drop(world.begin(&world.boot(id), async move |life| match life.mount().await {
                     Ok(()) => User::new(life, habits).work(12).await,
-                    // Another node may be seeing to what was left in the only free journal.
+                    // Another node may be cleaning up what was left in the only free journal.
                     Err(Error::Other(words)) if words.contains("gfs2_jadd") => {}
                     Err(e) => assert!(life.is_hurt.get(), "{} does not mount: {e}", life.who),
                 })),
@@ -123,7 +123,7 @@ fn is_up(life: &Life) -> bool {
     life.is_mounted.get() && !life.is_over.get() && !life.is_closing.get() && life.node().alive().is_ok()
 }
 
-/// Lets all come to rest, looks at everything, and unmounts: nothing may be left over.
+/// Waits until all activity ends, verifies the whole file system, unmounts, and checks that nothing has leaked.
 pub fn conclude(world: &Rc<World>) {
     world.running().iter().for_each(|life| life.errors.set(0));
     let is_calm = |life: &Rc<Life>| {
@@ -148,7 +148,7 @@ pub fn conclude(world: &Rc<World>) {
     let totals = world.on(&lives[0], async |life| life.node().statfs().await).unwrap();
     world.unmount(&lives[0]);
     let report = checked(&world.device, false);
-    // What a disk error kept from being freed is found by the next mount.
+    // If a disk error prevented freeing an inode, the next mount finds it.
     let has_erred = |life: &Rc<Life>| life.lines.borrow().iter().any(|line| line.contains("is not freed"));
     assert!(
         report.unlinked.is_empty() || world.lives.borrow().iter().any(has_erred),
@@ -170,7 +170,7 @@ pub fn conclude(world: &Rc<World>) {
     }
 }
 
-/// Runs one; how often the disk was written to, and when it was over.
+/// Runs one simulation. Returns the number of disk writes and the end time.
 pub fn story(seed: u64) -> (u64, base::Mono) {
     let story = Story::new(seed);
     let (world, calm) = (&story.world, story.world.pick(&[1, 2, 2, 6]));
@@ -179,7 +179,7 @@ pub fn story(seed: u64) -> (u64, base::Mono) {
         world.pass(world.below(world.pick(&[5000, 60_000, 300_000])));
         if world.one_in(calm) {
             let writes = world.writes.get();
-            // Most of what can go wrong does so between two writes.
+            // Most bugs need a failure between two writes.
             if world.one_in(2) {
                 world.run_until(world.now() + Duration::from_millis(200), || world.writes.get() > writes);
             }

@@ -1,4 +1,4 @@
-//! What users do with names and as admins, by chance, with the oracle looking on.
+//! Random namespace and administrative operations by simulated users, checked by the oracle.
 
 use std::cell::RefMut;
 use std::rc::Rc;
@@ -20,16 +20,16 @@ use crate::{Error, FileId, Found, Holder, Making, Node, Range, Refused, Root};
 pub const FILE: u32 = 0o100_644;
 pub const DIRECTORY: u32 = 0o40_755;
 
-/// What the users of a world are after.
+/// The workload of a simulation's users.
 #[derive(Clone, Copy, Debug)]
 pub struct Habits {
-    /// Names of files in a directory.
+    /// The number of distinct file names in a directory.
     pub names: u64,
-    /// How often they go for names, content, the log, locks, and the admin's tools.
+    /// The relative frequencies of operations on names, file data, the log file and locks, and of administrative operations.
     pub weights: [u64; 5],
-    /// Microseconds between two operations, at most.
+    /// The maximum pause between two operations, in microseconds.
     pub pause: u64,
-    /// Operations for which the kernel keeps a file that nobody uses, on average.
+    /// The average number of operations for which the kernel caches an unused inode.
     pub memory: u64,
 }
 
@@ -39,11 +39,11 @@ pub struct User<'a> {
     pub world: Rc<World>,
     pub node: Rc<Node>,
     pub habits: Habits,
-    /// What the kernel keeps for this user's operation.
+    /// The inodes that the kernel holds for this user's current operation.
     held: Vec<FileId>,
 }
 
-/// The operation was given up.
+/// The operation was abandoned.
 pub struct Ended;
 pub type Done<T = ()> = Result<T, Ended>;
 
@@ -52,7 +52,7 @@ impl<'a> User<'a> {
         User { life, who: life.who, world: life.world(), node: life.node(), habits, held: Vec::new() }
     }
 
-    /// The oracle, as long as this mount counts.
+    /// Returns the oracle, or `Ended` if this mount has ended.
     pub fn oracle(&self) -> Done<RefMut<'_, Oracle>> {
         if self.life.is_over.get() || self.node.alive().is_err() {
             Err(Ended)
@@ -61,7 +61,7 @@ impl<'a> User<'a> {
         }
     }
 
-    /// Ends an operation whose error has a reason. Only these `files` may be gone.
+    /// Abandons the operation on an expected error, and panics on any other error. Only `files` may have been deleted.
     pub fn judge<T>(&self, result: Result<T, Error>, files: &[FileId]) -> Done<T> {
         let oracle = self.oracle()?;
         let may_be_gone = || files.iter().any(|file| *file != self.node.root() && !oracle.has_name(*file));
@@ -101,7 +101,7 @@ impl<'a> User<'a> {
         }
     }
 
-    /// The kernel forgets some of what nobody uses.
+    /// Releases this user's inodes, and lets the kernel forget some unused inodes.
     pub fn put_all(&mut self) {
         self.held.drain(..).for_each(|file| self.life.inode(file, |inode| inode.users -= 1));
         self.forget(|| self.world.one_in(self.habits.memory));
@@ -152,7 +152,7 @@ impl<'a> User<'a> {
         Ok(self.oracle()?.found(self.who, key, |value| value.is_some() == is_there))
     }
 
-    /// Finds what has that name, or makes it.
+    /// Looks up a name, and creates it if it does not exist.
     pub async fn provide(&mut self, key: &Key, mode: u32) -> Done<FileId> {
         if let Some(file) = self.lookup(key).await? {
             return Ok(file);
@@ -180,7 +180,7 @@ impl<'a> User<'a> {
 
     fn name(&self, is_directory: bool) -> Vec<u8> {
         let number = self.world.below(if is_directory { 2 } else { self.habits.names });
-        // Long ones make a directory grow.
+        // Long names make the directory grow.
         format!("{}{number}{}", if is_directory { 'd' } else { 'f' }, "-".repeat(number as usize % 3 * 110))
             .into_bytes()
     }
@@ -203,7 +203,7 @@ impl<'a> User<'a> {
         }
     }
 
-    /// Goes by the number of a file that the kernel still knows, whatever has become of it.
+    /// Accesses an inode that the kernel still caches by its number, whatever has happened to the file since.
     async fn handle(&mut self) -> Done {
         let file = self.world.pick(&self.life.kernel.borrow().inodes.keys().copied().collect::<Vec<_>>());
         self.life.inode(file, |inode| inode.users += 1);
@@ -246,7 +246,7 @@ impl<'a> User<'a> {
         }
         let moved = self.expect(from, true)?;
         let there = self.oracle()?.found(self.who, &to, |there| taken != Taken::Refuse || there.is_none());
-        // Nothing happens to two names of one file.
+        // A rename between two links to the same file does nothing.
         let same: Vec<_> = moved.iter().copied().filter(|one| there.contains(one)).collect();
         if same.len() == 1 && moved.len() + there.len() == 2 {
             return Ok(());

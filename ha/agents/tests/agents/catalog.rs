@@ -1,4 +1,4 @@
-//! Lists and descriptions.
+//! Tests of agent listing and metadata.
 
 use plinth_ha_agents::{Metadata, describe, list, providers};
 

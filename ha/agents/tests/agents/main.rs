@@ -1,4 +1,4 @@
-//! Agents that the tests write. Addresses, mounts and volumes need a machine: tests/e2e has them.
+//! Tests with agent scripts that the tests create. Addresses, mounts and volumes need a real host, so tests/e2e covers them.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
@@ -16,7 +16,7 @@ use ha_conf::rm::Operation;
 use plinth_ha_agents::{Agents, Call, Code};
 use testkit::command::write_script;
 
-/// For what has to happen.
+/// The timeout for events that must happen.
 const PATIENCE: Duration = Duration::from_secs(60);
 const OCF: &str = "/usr/lib/ocf/resource.d/test/Agent";
 const AGENT: &str = "ocf:test:Agent";
@@ -70,7 +70,7 @@ impl Node {
         self.ask(operation, agent, parameters).0
     }
 
-    /// Whether the process whose number is in the file runs.
+    /// Returns whether the process whose PID is in `file` is running.
     fn runs(&self, file: &str) -> bool {
         let pid: u32 = self.read(file).trim().parse().unwrap();
         std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))

@@ -1,4 +1,4 @@
-//! Agents that are late, say much, and leave daemons behind.
+//! Tests of agents that time out, produce a lot of output, or leave daemons running.
 
 use std::process::Command;
 use std::sync::mpsc::{Receiver, channel};
@@ -15,7 +15,7 @@ use crate::{AGENT, Node, OCF, call};
 fn a_late_one_is_asked_to_end_and_then_ended_with_its_children() {
     let node = Node::new();
     node.write(OCF, "trap 'echo asked >term' TERM\n(trap '' TERM; exec sleep 600) &\necho $! >child\nwhile :; do wait; done");
-    // Until it had the time to set its traps.
+    // Increase the timeout until the script has enough time to set its traps.
     let mut timeout_ms = 100;
     while node.read("term").is_empty() || node.read("child").is_empty() {
         timeout_ms *= 2;
@@ -44,7 +44,7 @@ fn a_service_inherits_no_descriptors() {
     );
 }
 
-/// The first start leaves a daemon that talks without end; the second one has no end.
+/// The first start leaves a daemon that writes output continuously. The second start never returns.
 const TWO_STARTS: &str = "env >told
 if [ -f daemon ]; then sleep 600 & echo $! >work; echo $$ >agent; wait; fi
 (while [ ! -f enough ]; do head -c 100000 /dev/zero && echo >&2 && echo >>beats && sleep 0.01 || exit; done) &
@@ -75,7 +75,7 @@ fn what_was_started_outlives_the_daemon_and_a_start_does_not() {
     wait_for("the service ends", || !node.runs("daemon"));
 }
 
-/// Its starts wait for a word.
+/// An agent whose start operations block until they receive a message.
 struct Slow(Mutex<Receiver<()>>);
 
 impl BuiltIn for Slow {

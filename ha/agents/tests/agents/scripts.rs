@@ -1,4 +1,4 @@
-//! What agents are told, and what their answers mean.
+//! Tests of the input that agents receive and of how their results are interpreted.
 
 use ha_conf::rm::Operation::{Monitor, Promote, Start, Stop};
 use plinth_ha_agents::{Agents, Call, Code};

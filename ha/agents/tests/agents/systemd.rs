@@ -1,11 +1,11 @@
-//! Units, with a systemctl that says what files tell it.
+//! Tests of systemd units, using a mock systemctl that is controlled through files.
 
 use ha_conf::rm::Operation::{Monitor, Start, Stop};
 use plinth_ha_agents::{Call, Code, describe, list};
 
 use crate::{Node, call};
 
-/// Each `show` takes the first line of `states`, and leaves the last one.
+/// Each `show` consumes the first line of `states`, except that the last line is never removed.
 const SYSTEMCTL: &str = r#"echo "$@" >>asked
 [ -f deaf ] && { echo "Failed to connect to bus" >&2; exit 1; }
 [ $1 = show ] || exit 0

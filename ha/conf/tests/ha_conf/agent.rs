@@ -1,4 +1,4 @@
-//! What fence agents get, and what they say about themselves.
+//! Tests of fence agent input and metadata.
 
 use plinth_ha_conf::Parameters;
 use plinth_ha_conf::agent::{
@@ -6,7 +6,7 @@ use plinth_ha_conf::agent::{
 };
 use proptest::prelude::*;
 
-/// In the form of fence-agents 4.12.
+/// Metadata in the format of fence-agents 4.12.
 const METADATA: &str = r#"<?xml version="1.0" ?>
 <resource-agent name="fence_socket" shortdesc="Switches sockets" >
 <symlink name="fence_plug" shortdesc="Switches plugs"/>

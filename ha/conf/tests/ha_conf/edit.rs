@@ -1,4 +1,4 @@
-//! ccs_tool's changes: what is not changed stays as it was, to the byte.
+//! Tests of ccs_tool's edits, which must preserve the rest of the file byte for byte.
 
 use plinth_ha_conf::{
     EditError, NewNode, Parameters, Skeleton, UpdateError, add_fence, add_node, add_node_ids, create,
@@ -15,7 +15,7 @@ fn node(name: &str, id: u32) -> NewNode {
     NewNode { name: name.into(), id, ..NewNode::default() }
 }
 
-/// The lines that only one of the two has.
+/// Returns the lines that appear in only one of the two texts.
 fn difference(before: &str, after: &str) -> Vec<String> {
     let lines = |text: &str, sign: char, other: &str| {
         let other: Vec<&str> = other.split('\n').collect();
@@ -123,7 +123,7 @@ fn unusual_layouts() {
         "{text:?}"
     );
     assert_eq!(delete_node(&text, "a").unwrap(), windows.replace("'1'", "'3'"));
-    // A comment at the end of a section stays the last thing of its line.
+    // A comment at the end of a section remains last on its line.
     let comment = "<cluster config_version='1' name='c'><clusternodes><!-- </clusternodes> --></clusternodes></cluster>";
     assert_eq!(parse(&add_node(comment, &node("a", 1)).unwrap()).unwrap().nodes.len(), 1);
 }
@@ -224,7 +224,7 @@ Failed to update config file.";
     );
 }
 
-/// Files of RHEL 4 have no ids.
+/// RHEL 4 files have no node IDs.
 #[test]
 fn nodes_without_ids_get_them() {
     let before = "<cluster name=\"c\" config_version=\"1\"><clusternodes>\n<clusternode name=\"a\" votes=\"1\"/>\n\

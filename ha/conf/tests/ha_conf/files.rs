@@ -1,4 +1,4 @@
-//! Whole files: what they say, what has no effect in them, and every problem of a bad one at once.
+//! Tests that parse whole files: their settings, the settings without effect, and the reporting of all errors in one pass.
 
 use std::collections::BTreeMap;
 
@@ -121,7 +121,7 @@ fn written_and_read_again() {
     }
 }
 
-/// Everything that is wrong is told at once, in order, where it stands.
+/// All errors are reported together, in order and with their positions.
 #[test]
 fn every_problem_of_a_file() {
     let text = r#"<cluster name="a-very-long-name" config_version="x" versoin="1">
@@ -162,7 +162,7 @@ fn every_problem_of_a_file() {
     assert_eq!(told(&parse(text).unwrap_err()).join("\n"), expected);
 }
 
-/// Nodes `1..=nodes`, each with `attributes`; the rest of the file around them.
+/// Builds a cluster.conf with nodes `1..=nodes`, each with `attributes`, followed by `rest`.
 fn cluster(nodes: u32, attributes: &str, rest: &str) -> String {
     let nodes: String =
         (1..=nodes).map(|id| format!("<clusternode name=\"n{id}\" nodeid=\"{id}\"{attributes}/>")).collect();
@@ -329,7 +329,7 @@ fn signs_of_life_that_are_too_rare_are_told() {
     assert_eq!(notes("<totem token=\"500\"/><heartbeat keepalive=\"3\"/>"), [format!("3:32 {why}")]);
 }
 
-/// A method that leaves the node running would be taken for a success.
+/// A method that leaves the node running is rejected, because it would be mistaken for successful fencing.
 #[test]
 fn methods_that_do_not_fence() {
     let method = |devices: &str| {
@@ -355,7 +355,7 @@ fn methods_that_do_not_fence() {
     }
 }
 
-/// What goes to a fence agent is lines: a parameter cannot smuggle another one in.
+/// A fence agent's input is line-based, so a parameter must not be able to inject another parameter.
 #[test]
 fn a_parameter_is_one_line() {
     let text = FOUR.replace("login=\"admin\"", "login=\"admin&#10;action=status\"");
@@ -379,7 +379,7 @@ fn the_examples_of_the_documentation_are_in_order() {
         text.split("```xml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     assert!(!examples.is_empty());
     for example in examples {
-        // What is shown alone stands beside the nodes.
+        // A fragment is placed alongside the `clusternodes` element.
         let frame = |part| {
             let node = "<clusternode name=\"web1\" nodeid=\"1\"/>";
             format!(
