@@ -1,5 +1,4 @@
-//! Files that mean harm, and files that nobody would write: no panic, no long wait, and each configuration comes back as it
-//! was written.
+//! Tests with malicious and unusual files. The parser must not panic or hang, and every configuration must survive a round trip.
 
 use base::NodeId;
 use plinth_ha_conf::agent::Metadata;
@@ -23,7 +22,7 @@ fn entities_are_not_unfolded() {
     assert!(first("<cluster name=\"&b;\"/>").contains("unknown entity reference 'b'"));
 }
 
-/// On a small stack: depth costs none.
+/// Runs on a small stack, to show that stack use does not depend on nesting depth.
 #[test]
 fn deep_nesting() {
     let deep = |n: usize| {
@@ -152,7 +151,7 @@ proptest! {
         prop_assert_eq!(parse(&text), Ok(conf), "{}", text);
     }
 
-    /// A node that comes and goes leaves no trace but the version; all else is untouched.
+    /// Adding and then deleting a node changes nothing but the version.
     #[test]
     fn a_node_comes_and_goes(conf in cluster()) {
         prop_assume!(conf.version < i32::MAX as u64 - 2 && conf.node(NodeId(16)).is_none());
@@ -168,7 +167,8 @@ proptest! {
         prop_assert_eq!(gone, text.replacen(&version(conf.version), &version(conf.version + 2), 1));
     }
 
-    /// Any part of a file taken out, doubled or changed: an answer, and each place in it is in the text.
+    /// If any part of a file is removed, duplicated or changed, the parser returns, and every error position lies within the
+    /// text.
     #[test]
     fn mangled_files(at in any::<prop::sample::Index>(), length in 0usize..60, with in "[<>/=\"a-z0-9&;! -]{0,6}", two in any::<bool>()) {
         let text = if two { include_str!("data/two.conf") } else { include_str!("data/four.conf") };

@@ -1,12 +1,12 @@
-//! Files as RHCS 2 and 3 had them, written by its tools, by guides and by hand: what they say holds, and what has no effect here is
-//! no error.
+//! Tests with RHCS 2 and 3 files, as written by its tools, in guides and by hand. Their settings apply, and settings that have no
+//! effect in Plinth are not errors.
 
 use plinth_ha_conf as ha_conf;
 
 use ha_conf::agent::Metadata;
 use ha_conf::{FenceDaemon, Known, Problem, Reading, Timers, check_agents, read};
 
-/// A whole file around two nodes and some more.
+/// Builds a complete file with two nodes and the extra XML in `inside`.
 fn pair(inside: &str) -> String {
     let node = |id: u32| {
         format!(
@@ -76,7 +76,7 @@ fn what_pcs_writes_for_two_rings() {
     );
 }
 
-/// RHCS looked for each setting in all sections of a name.
+/// RHCS searched all sections with the same name for each setting.
 #[test]
 fn sections_in_parts() {
     let inside = "<totem token=\"45000\"/><totem consensus=\"4800\"/>\n<fence_daemon post_fail_delay=\"0\" post_join_delay=\"3\"/> \
@@ -106,7 +106,7 @@ fn sections_without_effect_may_hold_anything() {
     assert_eq!(told(&meant), ["3: totem has no \"tokn\"; is it token?"]);
 }
 
-/// The quorum disk of Red Hat's guides, and what qdiskd makes of the rest.
+/// The quorum disk configuration from Red Hat's guides, and qdiskd's defaults for the remaining settings.
 #[test]
 fn quorum_disks() {
     let reading = accepted(&pair(
@@ -116,7 +116,7 @@ fn quorum_disks() {
     ));
     let disk = reading.conf.quorumd.as_ref().unwrap();
     assert!(!disk.master_wins && disk.device.is_none() && disk.score_needed() == 1);
-    // As many tries as the disk itself has for a node that does not write.
+    // A heuristic gets as long to fail as a node that stops writing to the disk.
     assert_eq!((disk.heuristics[0].interval, disk.heuristics[0].tko), (2, 4));
     let notes = told(&reading.notes).join("\n");
     assert!(
@@ -198,7 +198,7 @@ fn devices_that_never_fence_are_told() {
     };
     let port = pair("").replace("fence_apc", "fence_ifmib");
     assert_eq!(told(&accepted(&port).warnings), ["web1", "web2"].map(|name| stays(name, "fence_ifmib")));
-    // Others say it themselves.
+    // For other agents, the metadata shows whether they need unfencing.
     let says = |actions: &str| {
         let text = format!("<resource-agent name=\"x\"><actions>{actions}</actions></resource-agent>");
         let said = check_agents(&pair(""), |_| Known::Told(Metadata::parse(&text).unwrap()));
@@ -215,7 +215,7 @@ fn devices_that_never_fence_are_told() {
     assert!(reboot[1].ends_with("apc cuts off from storage and has no reboot: use off"), "{reboot:?}");
 }
 
-/// As today's fence_ilo prints it, in part.
+/// An excerpt of the metadata that the current fence_ilo prints.
 const ILO: &str = r#"<?xml version="1.0" ?>
 <resource-agent name="fence_ilo" shortdesc="Fence agent for HP iLO" >
 <parameters>

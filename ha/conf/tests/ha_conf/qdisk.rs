@@ -1,4 +1,5 @@
-//! The quorum disk against blocks that qdiskd's own code wrote (RHCS 3.0.12, cman/qdisk/disk.c), and every way to damage one.
+//! Tests the quorum disk format against blocks written by qdiskd's own code (RHCS 3.0.12, cman/qdisk/disk.c), and against every
+//! kind of corruption.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use plinth_ha_conf::qdisk::{
 };
 use proptest::prelude::*;
 
-/// The first sector, 512 bytes, without the zeros at its end.
+/// The first 512-byte sector, without its trailing zeros.
 const HEADER: &str = "
     1ebbde0090b17e92f0a216141001000000000000000000007488236b00000000
     eb7a62c2389fabc4000000005f5e10006e6f646531006c656674206f76657200
@@ -21,7 +22,7 @@ const HEADER: &str = "
     0000000000000000000000000000000000000000000000000000000000000000
     00000000000000000000020000000000";
 
-/// Node 3's, a master in the middle of an election.
+/// The slot of node 3, which is a master during an election.
 const SLOT: &str = "
     1ebbde006669e6ff4940c9975000000000000000000000007188236b00000000
     47bacef800000003000000005f5e100000000003000000000600000500020003
@@ -80,7 +81,7 @@ fn what_qdiskd_wrote() {
     assert_eq!(Status::decode(NodeId(2), &block(SLOT)), Err(Damage::OtherNode(NodeId(3))));
 }
 
-/// All that a reader looks at is the same; the shared header's time and sum follow the moment of writing.
+/// Our encoding matches in all fields that readers use. The shared header's timestamp and checksum depend on the time of writing.
 #[test]
 fn what_we_write_is_the_same() {
     let ours = golden().encode(layout());
@@ -129,7 +130,7 @@ fn only_new_writes_are_a_sign_of_life() {
     assert_eq!(beats(Status { updated_by: NodeId(1), ..status(1, 11, 1000) }), Beat::Silent);
     assert_eq!(beat(None, &Ok(status(1, 11, 1000))), Beat::New);
     assert_eq!(beat(Some(&before), &Err(Damage::Data)), Beat::Silent);
-    // qdiskd counts no writes: its clock tells.
+    // qdiskd has no write counter, so its timestamp is used.
     let theirs = status(1, 0, 1000);
     assert_eq!(beat(Some(&theirs), &Ok(status(1, 0, 1001))), Beat::Alive);
     assert_eq!(beat(Some(&theirs), &Ok(status(1, 0, 1000))), Beat::Silent);

@@ -1,4 +1,4 @@
-//! `clusvcadm`
+//! Tests of `clusvcadm`.
 
 use ha_conf::rm::Role;
 use ha_manager::api::ServiceState::{Disabled, Failed, Started, Stopped};
@@ -9,7 +9,7 @@ use super::running::{TREES, failure, idle, instance, machine, service, web};
 use super::{Machine, Said, ok};
 use crate::clusvcadm;
 
-/// What is said, and what was wished for.
+/// Returns the command's output and the requests that it sent.
 fn call(before: &Status, line: &str, after: &Status) -> (Said, Vec<Value>) {
     let machine = machine(TREES, before);
     machine.answer(op::WISH, json!(after));

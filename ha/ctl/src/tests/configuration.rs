@@ -1,4 +1,4 @@
-//! ccs_tool, `plinth cluster init` and `plinth keygen`.
+//! Tests of ccs_tool, `plinth cluster init` and `plinth keygen`.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -12,7 +12,7 @@ impl Machine {
         self.run(ccs_tool::run, &format!("ccs_tool {line}"))
     }
 
-    /// Each line has to work and to say nothing.
+    /// Runs each line, which must succeed without output.
     fn build(&self, lines: &[&str]) {
         self.put("/etc/cluster/x", "");
         lines.iter().for_each(|line| assert_eq!(self.ccs(line), ok(""), "{line}"));
@@ -44,7 +44,7 @@ web2                               2    2    apc
     assert_eq!((code, conf.version, conf.nodes.len()), (0, 4, 2));
     assert_eq!(std::fs::metadata(machine.path(CONF)).unwrap().permissions().mode() & 0o777, 0o640);
 
-    // The one before stays beside it, and `-o -` changes nothing.
+    // The previous version is kept alongside the file, and `-o -` changes nothing.
     let before = machine.text(CONF);
     let (code, text, _) = machine.ccs("delnode web2 -o -");
     assert!(code == 0 && !text.contains("web2") && machine.text(CONF) == before);
@@ -146,7 +146,7 @@ fn an_update_where_no_cluster_runs() {
     assert_eq!(machine.text(CONF), before);
 }
 
-/// What can never fence is said by each command that checks a file.
+/// Every command that checks a file reports devices that can never fence.
 #[test]
 fn a_file_is_checked() {
     let machine = Machine::quiet();
@@ -184,7 +184,7 @@ fn a_file_is_checked() {
     assert_eq!(machine.ccs("addnodeids -v"), bad(0, "Node web2 now has id 2\n"));
     assert_eq!(check().0, 0);
 
-    // As an editor on another machine saves it.
+    // The file as an editor on another system saves it: Latin-1 with CRLF.
     let latin1 =
         whole.replace("\"1.0\"", "\"1.0\" encoding=\"ISO-8859-1\"").replace("<rm>", "<!-- S# --><rm>");
     let bytes: Vec<u8> =

@@ -1,4 +1,4 @@
-//! mkqdisk, on files.
+//! Tests of mkqdisk on regular files.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -13,7 +13,7 @@ use crate::mkqdisk;
 const DISK: &str = "/dev/sdb";
 
 impl Machine {
-    /// With a blank device, as the kernel shows it.
+    /// Creates a host with a blank device and its sysfs entry.
     fn with_disk(bytes: u64) -> Machine {
         let machine = Machine::quiet();
         machine.put(DISK, "");
@@ -22,7 +22,7 @@ impl Machine {
         machine
     }
 
-    /// What is said behind the program's name.
+    /// Runs mkqdisk and returns its output without the version banner.
     fn mkqdisk(&self, line: &str, input: &str) -> Said {
         let (code, out, err) = self.run_with(mkqdisk::run, &format!("mkqdisk {line}"), input);
         let head = format!("mkqdisk v{} (plinth)\n\n", env!("CARGO_PKG_VERSION"));
@@ -33,7 +33,7 @@ impl Machine {
         self.mkqdisk(&format!("-c {} -l {label}", self.path(DISK).display()), input)
     }
 
-    /// A node writes its place.
+    /// Writes a node's status slot.
     fn write(&self, node: u32, state: State, written_s: u64) {
         let layout = Layout::new(512).unwrap();
         let status = Status { state, updated_by: NodeId(node), ..Status::unused(NodeId(node), written_s) };
@@ -81,7 +81,7 @@ WARNING: About to destroy all data on {device}; proceed [N/y] ? Initializing sta
     let found: Value = serde_json::from_str(&json).unwrap();
     assert_eq!((&found[0]["label"], &found[0]["nodes"][0]["node"]), (&json!("mycluster-qdisk"), &json!(2)));
 
-    // What something else is made of is not looked at.
+    // Devices that have holders are not scanned.
     machine.put("/sys/class/block/sdb/holders/dm-0", "");
     let none = bad(255, "mkqdisk: there is no quorum disk (devices looked at: 0)\n");
     assert_eq!(machine.mkqdisk("-L", ""), none);
@@ -121,7 +121,7 @@ fn the_disk_of_a_running_cluster_is_refused() {
         machine.path(DISK).display()
     );
     assert_eq!(machine.make("new", "y\n"), bad(255, &words));
-    // Nobody wrote for years: the cluster died. One that left says so.
+    // A slot that has not been written for years belongs to a dead cluster. A node that left cleanly records that in its slot.
     machine.write(3, State::Running, 1_234_567_890);
     machine.write(4, State::None, time::now());
     assert_eq!(machine.make("new", "y\n").0, 0);

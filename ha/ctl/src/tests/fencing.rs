@@ -1,4 +1,4 @@
-//! fence_tool, fence_node and fence_ack_manual.
+//! Tests of fence_tool, fence_node and fence_ack_manual.
 
 use ha_node::api::Check;
 
@@ -75,7 +75,7 @@ fn fence_tool_where_nobody_answers() {
     );
 }
 
-/// What `fence.status` says before the request, and then one after the other.
+/// Creates a host whose `fence.status` returns each history in turn. The first is the state before the request.
 fn fencing(histories: &[Vec<Record>]) -> Machine {
     let machine = Machine::quiet();
     machine.answer("cluster.status", json!(four()));

@@ -1,4 +1,4 @@
-//! `plinth lock` and `dlm_tool`: what they say of a cluster in trouble.
+//! Tests of what `plinth lock` and `dlm_tool` report for a degraded cluster.
 
 use control::Failure;
 use ha_locks::api;

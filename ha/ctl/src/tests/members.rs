@@ -1,4 +1,4 @@
-//! cman_tool, clustat and `plinth cluster`.
+//! Tests of cman_tool, clustat and `plinth cluster`.
 
 use tool::time;
 
@@ -134,7 +134,7 @@ fn waiting_for_quorum_ends_in_time() {
     let machine = Machine::of(&cluster, &domain);
     let late = bad(2, "Timed-out waiting for cluster\n");
     assert_eq!(machine.run(cman_tool::run, "cman_tool wait -q -t 1"), late);
-    // It comes while somebody waits.
+    // Quorum is gained during the wait.
     machine.answer("cluster.status", json!(four()));
     assert_eq!(machine.run(cman_tool::run, "cman_tool wait -q"), ok(""));
 }
@@ -174,7 +174,7 @@ fn refusals_of_cman_tool() {
     }
 }
 
-/// plinthd joins by itself when it starts: who waits for that gets what he wants.
+/// plinthd joins automatically at startup, so a join that waits succeeds even if the node is already a member.
 #[test]
 fn a_node_that_is_there_already_is_waited_for() {
     let machine = Machine::of(&four(), &domain());
@@ -249,7 +249,7 @@ fn clustat_shows_members() {
     assert_eq!(machine.run(clustat::run, "clustat -i 1 -x"), (1, both.into(), String::new()));
 
     let (mut cluster, domain) = wounded();
-    // Two that cluster.conf does not know: one is there.
+    // Two nodes are missing from cluster.conf, and one of them is online.
     cluster.nodes[1].configured = false;
     cluster.nodes[3].configured = false;
     let machine = Machine::of(&cluster, &domain);

@@ -1,4 +1,4 @@
-//! The commands as whole programs, below a root of their own, against a played plinthd.
+//! End-to-end tests of the commands, each in its own root directory and against a mock plinthd.
 
 mod administration;
 mod configuration;
@@ -27,7 +27,7 @@ type Command = fn(&[String], &mut Terminal<'_>) -> i32;
 /// Exit code, standard output, standard error.
 type Said = (i32, String, String);
 
-/// What a played plinthd answers to each operation, one after the other; the last one again and again.
+/// A mock plinthd. It returns the queued replies for each operation in order, and repeats the last one.
 #[derive(Default)]
 struct Play {
     answers: Mutex<BTreeMap<String, Vec<Result<Value, Failure>>>>,
@@ -39,7 +39,7 @@ impl Handler for Play {
         self.asked.lock().unwrap().push((op.to_owned(), body));
         let mut all = self.answers.lock().unwrap();
         if op == ha_manager::api::op::STATUS && !all.contains_key(op) {
-            // A daemon of the time before services.
+            // Behave like a daemon version without service support.
             return Err(Failure::new(Failure::UNKNOWN_OP, op));
         }
         let answers = all.get_mut(op).unwrap_or_else(|| panic!("nobody expected {op}"));
@@ -47,7 +47,7 @@ impl Handler for Play {
     }
 }
 
-/// A machine's files, and its plinthd where there is one.
+/// A host's files and, optionally, its mock plinthd.
 struct Machine {
     folder: world::Folder,
     play: Arc<Play>,
@@ -55,12 +55,12 @@ struct Machine {
 }
 
 impl Machine {
-    /// Without a plinthd.
+    /// Creates a host without a plinthd.
     fn quiet() -> Machine {
         Machine { folder: world::Folder::new(), play: Arc::default(), _server: None }
     }
 
-    /// With one that answers `cluster.status` and `fence.status` like this.
+    /// Creates a host whose plinthd returns these values for `cluster.status` and `fence.status`.
     fn of(cluster: &Cluster, domain: &FenceDomain) -> Machine {
         let mut machine = Machine::quiet();
         machine.answer("cluster.status", json!(cluster));
@@ -69,7 +69,7 @@ impl Machine {
         machine
     }
 
-    /// With one that refuses everything like this.
+    /// Creates a host whose plinthd rejects all of `ops` with the given error.
     fn refusing(ops: &[&str], kind: &str, message: &str) -> Machine {
         let mut machine = Machine::quiet();
         ops.iter().for_each(|op| machine.refuse(op, kind, message));
@@ -91,7 +91,7 @@ impl Machine {
         self.play.answers.lock().unwrap().entry(op.into()).or_default().push(Err(failure));
     }
 
-    /// What was asked, without questions about the state.
+    /// Takes the requests received so far, excluding state queries.
     fn asked(&self) -> Vec<(String, Value)> {
         let mut all = std::mem::take(&mut *self.play.asked.lock().unwrap());
         all.retain(|(op, _)| !op.ends_with(".status") && op != ha_manager::api::op::CONFIGURATION);
@@ -128,7 +128,7 @@ fn bad(code: i32, err: &str) -> Said {
     (code, String::new(), err.into())
 }
 
-/// Since when members are there.
+/// The time at which the members joined.
 const JOINED: u64 = 1_234_567_890;
 
 fn node(id: u32) -> NodeStatus {
@@ -148,7 +148,7 @@ fn node(id: u32) -> NodeStatus {
     }
 }
 
-/// Four nodes and a quorum disk with two votes; this is the first.
+/// A cluster of four nodes and a quorum disk with two votes, as seen from the first node.
 fn four() -> Cluster {
     Cluster {
         name: "mycluster".into(),
@@ -207,7 +207,7 @@ fn victim(node: u32) -> Victim {
     Victim { node: NodeId(node), state: "web1 fences it".into(), attempts: 0 }
 }
 
-/// The fourth node is lost, and the third is back with old state.
+/// A cluster in which the fourth node has failed and the third has returned with stale state.
 fn wounded() -> (Cluster, FenceDomain) {
     let (mut cluster, mut domain) = (four(), domain());
     let (third, fourth) = (2, 3);

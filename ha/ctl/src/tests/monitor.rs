@@ -1,4 +1,4 @@
-//! `crm_mon`. The layouts are those that pacemaker 2.1.5 prints for the same states.
+//! Tests of `crm_mon`. The expected layouts are those that Pacemaker 2.1.5 prints for the same states.
 
 use ha_conf::rm::{Operation, Role};
 use ha_manager::agent::Code;

@@ -1,4 +1,4 @@
-//! A cluster with services of all kinds, and `clustat` on it.
+//! Fixtures for a cluster with services of all kinds, and tests of `clustat` on it.
 
 use base::NodeId;
 use ha_conf::rm::{Operation, Role};
@@ -64,7 +64,7 @@ pub fn failure(resource: &str, node: &str, reason: &str) -> FailureStatus {
     }
 }
 
-/// Three nodes of four, and nothing runs.
+/// A status with three of four nodes online and nothing running.
 pub fn idle() -> Status {
     let state = |n| if n < 4 { NodeState::Online } else { NodeState::Offline };
     Status {
@@ -80,7 +80,7 @@ pub fn idle() -> Status {
     }
 }
 
-/// Of [`TREES`].
+/// A status for the services in [`TREES`].
 pub fn web(state: ServiceState, owners: &[&str]) -> Status {
     let all = ["service:web", "service:web/ip:10.9.0.5", "service:web/script:log"];
     Status {

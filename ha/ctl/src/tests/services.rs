@@ -1,4 +1,4 @@
-//! `rg_test` and `plinth service explain`.
+//! Tests of `rg_test` and `plinth service explain`.
 
 use serde_json::{Value, json};
 
@@ -14,7 +14,7 @@ const CONF: &str = r#"<cluster name="c" config_version="1">
 <service name="san" domain="d"><script ref="tgt"/><ip address="10.9.0.5"/></service>
 </rm></cluster>"#;
 
-/// `FILE` in `line` and in what is said is a file with `conf`.
+/// Runs a command. `FILE`, in `line` and in the error output, stands for a file that contains `conf`.
 fn run(command: super::Command, conf: &str, line: &str) -> Said {
     let machine = Machine::quiet();
     machine.put("/tmp/c.conf", conf);

@@ -1,9 +1,9 @@
-//! Each rule of the grants, on one resource.
+//! Tests of each grant rule on a single resource.
 
 use super::*;
 use crate::Status;
 
-/// One resource, and what its holders were told.
+/// A single resource and the notifications for its holders.
 struct One {
     core: Core,
     r: u32,
@@ -39,7 +39,7 @@ impl One {
         self.core.convert(self.now, l);
     }
 
-    /// What ended since the last time.
+    /// Returns the requests that completed since the last call.
     fn told(&mut self) -> Vec<(u32, Status)> {
         let effects = std::mem::take(&mut self.core.effects);
         let done = effects.into_iter().filter_map(|effect| match effect {
@@ -49,7 +49,7 @@ impl One {
         done.collect()
     }
 
-    /// Who was told that it is in the way, and of what.
+    /// Returns the locks that received a blocking notification, each with the blocked mode.
     fn blocked(&mut self) -> Vec<(u32, Mode)> {
         let effects = std::mem::take(&mut self.core.effects);
         let blocks = effects.into_iter().filter_map(|effect| match effect {
@@ -186,7 +186,8 @@ fn a_cancelled_conversion_keeps_its_mode_and_lets_others_go_on() {
 
 #[test]
 fn crosswise_conversions_that_were_rebuilt_get_a_legal_mode() {
-    // The last master had granted the second one CW, and the first one's conversion to it, of which that did not hear.
+    // The previous master had granted CW to the second lock. It had also granted the first lock's conversion to CW, but the first
+    // lock's owner never got that reply.
     let mut one = One::new();
     let (a, b) = (one.has(Pr), one.has(Nl));
     one.core.take(a);

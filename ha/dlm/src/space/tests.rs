@@ -1,4 +1,4 @@
-//! What users meet, on nodes that hear and say everything at once. Delays, losses and their order are the matter of tests/world.
+//! Tests of user-visible behavior, with instant message delivery. tests/world covers delays, loss and reordering.
 
 use std::time::Duration;
 
@@ -99,7 +99,7 @@ impl Nodes {
         }
     }
 
-    /// What became of something, if it is over.
+    /// Returns the completion of a request, if it has completed.
     fn result(&mut self, node: usize, reply: Result<Reply, Refusal>) -> Option<Completion> {
         self.carry();
         match reply.unwrap() {
@@ -130,7 +130,7 @@ impl Nodes {
         self.result(node, reply)
     }
 
-    /// A name that this node is master of.
+    /// Returns a resource name that this node masters.
     fn name_of(&mut self, master: usize) -> String {
         let is_its = |name: &String| self.node(master).master(name.as_bytes()) == life(master).node;
         (0..).map(|n| format!("name{n}")).find(is_its).unwrap()
@@ -145,7 +145,7 @@ fn masters_are_spread_and_known_to_all() {
         assert!(masters[0] == masters[1] && masters[1] == masters[2], "{masters:?}");
     }
     (0..3).for_each(|n| drop(nodes.name_of(n)));
-    // Who comes later knows, too, and locks what it is master of without a word.
+    // A node that joins later also knows the masters, and locks the resources that it masters without sending messages.
     nodes.come(0);
     nodes.wait(2);
     let name = nodes.name_of(3);
@@ -160,7 +160,7 @@ fn masters_are_spread_and_known_to_all() {
 fn neighbours_are_locked_without_a_word() {
     let mut nodes = Nodes::new(2, 3);
     let name = |n: u32| format!("       2{:>16x}", 0x10_0000 + n);
-    // It uses some of them, and gets all.
+    // After using some of the names, the node becomes master of all of them.
     for round in 0..100 {
         let id = nodes.has(1, &name(round % 5), Mode::Ex);
         nodes.unlock(1, id, Flags::NONE, 0).unwrap();
@@ -181,7 +181,7 @@ fn value_blocks_go_with_locks_and_masters() {
     nodes.unlock(1, writer, Flags::VALBLK, 5).unwrap();
     let read = nodes.lock(2, &name, Mode::Pr, Flags::VALBLK).unwrap();
     assert_eq!((read.value, read.is_value_lost), (Some([5; VALUE_BYTES]), false));
-    // The master changes by its own will, the value stays.
+    // The value survives when the master retires voluntarily.
     let now = nodes.now;
     nodes.node(0).retire(now);
     nodes.wait(2);
@@ -189,7 +189,7 @@ fn value_blocks_go_with_locks_and_masters() {
     assert_ne!(nodes.node(1).master(name.as_bytes()), NodeId(1));
     let read = nodes.lock(0, &name, Mode::Cr, Flags::VALBLK).unwrap();
     assert_eq!((read.value, read.is_value_lost), (Some([5; VALUE_BYTES]), false));
-    // Somebody says that it is worth nothing.
+    // A writer invalidates the value.
     let reader = only_lock(&mut nodes, 2);
     nodes.unlock(2, reader, Flags::NONE, 0).unwrap();
     let writer = nodes.has(1, &name, Mode::Pw);
@@ -197,9 +197,8 @@ fn value_blocks_go_with_locks_and_masters() {
     assert!(nodes.lock(2, &name, Mode::Pr, Flags::VALBLK).unwrap().is_value_lost);
 }
 
-/// The only lock of a node.
-/// A node gives up what wrote the value block while the answer to something else is on its way, and the connection ends before its master hears
-/// of that.
+/// A node releases the lock that wrote the value block while the reply to another request is in flight. The connection then
+/// breaks before the master receives the unlock.
 #[test]
 fn a_value_that_only_its_writer_has_is_not_replaced_by_an_older_one() {
     let mut nodes = Nodes::new(2, 0);
@@ -271,7 +270,7 @@ fn orphans_outlive_their_process() {
         let adopted = nodes.node(0).lock(now, &ask(Mode::Ex));
         assert!(matches!(adopted, Ok(Reply::Done(done)) if done.lock == kept.lock && done.token == 9));
         assert_eq!(nodes.node(0).lock(now, &ask(Mode::Ex)), Err(Refusal::NoOrphan), "it is nobody's no more");
-        // Given up from another node, and only what is an orphan.
+        // A purge from another node releases only the orphans of the given process.
         for (process, expected) in [(3, Status::Again), (2, Status::Granted)] {
             nodes.node(0).exit(now, 2);
             nodes.node(1).purge(now, NodeId(1), process);
@@ -307,7 +306,8 @@ fn without_quorum_nothing_is_granted_and_said_so() {
     assert!(matches!(nodes.heard[..], [(1, Event::Done(done))] if done.status == Status::Granted));
 }
 
-/// Each fence is followed by a view, which suspends all for a moment. GFS2 takes a journal whose lock is refused for that of a node that lives.
+/// Every fence is followed by a new view, which briefly suspends all nodes. If a journal's lock is refused, GFS2 assumes that the
+/// journal belongs to a live node.
 #[test]
 fn a_master_that_may_not_act_refuses_no_lock_that_is_free() {
     for (was_master, is_free) in [(0, true), (0, false), (2, true), (2, false)] {
@@ -417,7 +417,7 @@ fn who_is_evicted_before_it_can_have_locks_hears_of_it_too() {
     let mut machine = Lockspace::new(Config { me: life(1).node, id: 1, tail: 0 });
     let all = vec![life(0).node, life(1).node];
     let comes = News::Members(Members { place: 1, all, joined: vec![life(1)], ..Members::default() });
-    // Nobody tells it who is master of what. Its node is a member of nothing before all have given up what they had.
+    // The node never learns the masters. It cannot become a member again until all lockspaces have released their locks.
     for news in [None, Some(comes)] {
         news.iter().for_each(|news| machine.handle_news(now, news));
         machine.handle_news(now, &evicted);
@@ -439,7 +439,7 @@ fn who_is_lost_after_its_connection_may_have_been_writing_too() {
             nodes.unlock(1, writer, Flags::VALBLK, 5).unwrap();
             nodes.has(1, name, Mode::Ex);
         }
-        // It does not tell anew what it has, neither its master nor the next one.
+        // The node never resends its locks, either to the current master or to the next one.
         nodes.all[1] = None;
         let now = nodes.now;
         if moves {

@@ -1,44 +1,44 @@
-//! What has to hold in a world, by name: one that breaks it says which.
+//! The simulation's invariants. A failure message starts with the name of the violated invariant.
 
-/// See the table of the module above.
+/// An invariant. The parent module's table shows when each is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Check {
-    /// No two nodes hold what does not go together.
+    /// No two nodes hold incompatible locks.
     Exclusive,
-    /// Members that heard the same know the same masters.
+    /// Members that received the same events agree on the masters.
     OneMaster,
-    /// At rest a master knows of each lock what its holder knows.
+    /// When the system is idle, the master and the holder agree on the state of each lock.
     Agree,
-    /// Who came first is served first.
+    /// Requests are granted in arrival order.
     InOrder,
-    /// Whatever waits for nothing any more gets what it waits for.
+    /// A request that is no longer blocked is granted.
     AtRest,
-    /// What was asked ends once.
+    /// Each request completes exactly once.
     Once,
-    /// Who is in the way hears of it.
+    /// A holder that blocks a request is notified.
     Told,
-    /// A reader has what was written last, or hears that it may not.
+    /// A reader gets the latest value block, or is told that the value may be invalid.
     Value,
-    /// What a lost node holds is its own until it was fenced.
+    /// A failed node keeps its locks until it is fenced.
     Fenced,
-    /// Who may not act grants nothing.
+    /// A node without a valid lease grants nothing.
     Quorum,
-    /// Recoveries end, however often they were interrupted.
+    /// Recovery completes, however often it is interrupted.
     Recovered,
-    /// Each deadlock ends by one victim, and there is none without a deadlock.
+    /// Each deadlock is resolved with one victim, and there is no victim without a deadlock.
     Deadlock,
     /// NOQUEUE does not wait.
     NoWait,
-    /// Nothing is left of what was given up.
+    /// Released locks leave no state behind.
     NoLeak,
-    /// A conversion between PR and CW ends in one of both, whatever happens to its master.
+    /// A conversion between PR and CW ends in one of those two modes, whatever happens to its master.
     Middle,
-    /// The same seed gives the same world.
+    /// The same seed produces the same run.
     Replay,
 }
 
 impl Check {
-    /// Ends the world if that does not hold.
+    /// Panics with this invariant's name unless `holds` is true.
     #[track_caller]
     pub fn demand(self, holds: bool, why: impl FnOnce() -> String) {
         assert!(holds, "{self:?}: {}", why());

@@ -1,5 +1,5 @@
-//! The cluster as its nodes hear of it, by the rules in the text of `ha_node::group`: one order of news, who may act and until when, who is
-//! lost, and when that one is harmless.
+//! A model of the group service that follows the rules documented in `ha_node::group`: totally ordered events, leases, failure
+//! detection and fencing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -13,22 +13,22 @@ use world::Dice;
 use crate::life::{Event, World, ms, say};
 use crate::mutation::Mutation;
 
-/// How long a node may act after the last sign of life that all others heard of.
+/// How long a node's lease lasts after the last heartbeat that all other nodes received.
 const LEASE: Duration = Duration::from_millis(300);
-/// How long others wait for one before they go on without it. Longer than the lease.
+/// How long the others wait for a silent node before they declare it failed. This is longer than the lease.
 const SILENCE: Duration = Duration::from_millis(700);
-/// How often signs of life go round.
+/// The heartbeat interval.
 pub const BEAT: Duration = Duration::from_millis(60);
 
 #[derive(Default)]
 pub struct Cluster {
     place: u64,
     epoch: u64,
-    /// Who is in the group, and in which life.
+    /// The group's members and their incarnations.
     pub group: BTreeMap<usize, Life>,
-    /// Who is lost, and not harmless.
+    /// Nodes that have failed and are not yet fenced.
     pub feared: BTreeMap<usize, Life>,
-    /// What each has not heard yet.
+    /// The undelivered events for each node.
     pub inbox: Vec<VecDeque<News>>,
     last: Vec<Mono>,
 }
@@ -48,7 +48,7 @@ impl Cluster {
 }
 
 impl World {
-    /// Nobody hears it, or it hears nobody.
+    /// Returns whether the node is off, partitioned or paused.
     pub fn is_away(&self, node: usize) -> bool {
         let n = &self.nodes[node];
         n.machine.is_none() || n.is_cut || n.is_paused
@@ -56,11 +56,11 @@ impl World {
 
     fn is_quorate(&self) -> bool {
         let present = (0..self.nodes.len()).filter(|n| !self.is_away(*n)).count();
-        // Of two nodes one may go on: who wins the race.
+        // In a two-node cluster, the node that wins the race may continue.
         present * 2 > self.nodes.len() || self.nodes.len() == 2 && present == 1
     }
 
-    /// A node hears something, after everything that it was to hear before.
+    /// Queues an event for a node, after all of its earlier events.
     fn inform(&mut self, node: usize, news: News) {
         let longest = if self.random.one_in(10) { 60 } else { 8 };
         let after = self.random.time(ms(1), ms(longest));
@@ -70,7 +70,7 @@ impl World {
         self.time.at(at, Event::Hear(node, self.nodes[node].life));
     }
 
-    /// All members hear something, at one place of the order.
+    /// Queues an event for all members, at the same position in the total order.
     fn publish(&mut self, news: &News) {
         for node in self.cluster.group.keys().copied().collect::<Vec<_>>() {
             self.inform(node, news.clone());
@@ -90,7 +90,7 @@ impl World {
         self.activate();
     }
 
-    /// Those who are there may act, in another view.
+    /// Activates the current members in a new view.
     fn activate(&mut self) {
         self.cluster.epoch += 1;
         let epoch = Epoch(self.cluster.epoch);
@@ -99,7 +99,7 @@ impl World {
         }
     }
 
-    /// A node comes to the group.
+    /// Joins a node to the group.
     pub fn join(&mut self, node: usize) {
         let life = self.nodes[node].life;
         let known = self.cluster.group.get(&node).map(|known| known.incarnation.0);
@@ -110,7 +110,7 @@ impl World {
             self.time.after(ms(50), Event::Join(node, life));
             return;
         }
-        // It is the proof itself that nothing of before acts.
+        // The rejoin itself proves that the previous incarnation is no longer active.
         self.make_harmless(node);
         self.cluster.epoch += 1;
         let life = Life {
@@ -128,7 +128,7 @@ impl World {
         self.members(vec![life], &[]);
     }
 
-    /// Fencing is confirmed, by whomever.
+    /// Confirms that the node is fenced, by any means.
     pub fn make_harmless(&mut self, node: usize) {
         let Some(life) = self.cluster.feared.remove(&node) else { return };
         say!(self, "{node} is harmless");
@@ -136,7 +136,7 @@ impl World {
         self.publish(&News::Harmless(life));
     }
 
-    /// Signs of life go round: who is heard by all may act for a while.
+    /// Runs a heartbeat round, which renews the leases if all members are reachable.
     pub fn beat(&mut self) {
         self.time.after(BEAT, Event::Beat);
         self.distort_dice();
@@ -152,7 +152,7 @@ impl World {
         }
     }
 
-    /// A node is away: the others may go on without it after a while.
+    /// Starts the timeout after which the others may declare an unreachable node failed.
     pub fn miss(&mut self, node: usize) {
         let life = self.nodes[node].life;
         self.nodes[node].gone = self.time.now();
@@ -165,7 +165,7 @@ impl World {
             return;
         }
         if self.time.now() < self.nodes[node].gone + SILENCE {
-            // It was back meanwhile.
+            // The node returned in the meantime.
             return;
         }
         if !self.is_quorate() {
@@ -184,13 +184,13 @@ impl World {
         let after = self.random.time(ms(1), ms(longest));
         self.time.after(after, Event::Fence(node, life));
         if self.does(Mutation::FenceEarly) {
-            // The group hears of it before it is true.
+            // Report the node as fenced before it actually is.
             let life = self.cluster.feared[&node].clone();
             self.publish(&News::Harmless(life));
         }
     }
 
-    /// Its device turns a lost node off.
+    /// Powers off a failed node, as its fence device would.
     pub fn fence(&mut self, node: usize, life: u64) {
         if self.cluster.feared.get(&node).is_none_or(|l| l.incarnation.0 != life) {
             return;
@@ -201,7 +201,7 @@ impl World {
         self.make_harmless(node);
     }
 
-    /// A node that was away hears the others again.
+    /// Reconnects a node that was unreachable.
     pub fn come_back(&mut self, node: usize) {
         if self.is_away(node) {
             return;
@@ -222,7 +222,7 @@ impl World {
         self.time.after(ms(20), Event::Join(node, life));
     }
 
-    /// Something for the whole group, which takes its place in the order now.
+    /// Assigns a broadcast its position in the total order and delivers it to the group.
     pub fn hear_word(&mut self, node: usize, life: u64, word: Vec<u8>) {
         let is_member = self.cluster.group.get(&node).is_some_and(|l| l.incarnation.0 == life);
         if !is_member || self.nodes[node].life != life {
@@ -236,7 +236,7 @@ impl World {
         self.publish(&News::Message { from: id(node), bytes: Bytes::from(word) });
     }
 
-    /// The next news reach a node.
+    /// Delivers the next event to a node.
     pub fn hear(&mut self, node: usize, life: u64) {
         if self.nodes[node].life != life || self.nodes[node].machine.is_none() {
             return;
@@ -253,7 +253,7 @@ impl World {
         }
     }
 
-    /// A node has nothing left, and goes.
+    /// Removes a node that has released everything and is leaving cleanly.
     pub fn part(&mut self, node: usize, life: u64) {
         if self.nodes[node].life != life || !self.nodes[node].is_leaving {
             return;

@@ -1,4 +1,4 @@
-//! The world: nodes, whose turn it is, and what is looked at once it rests.
+//! The simulation: its nodes, its event loop, and the checks that run when it is idle.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,17 +15,17 @@ use crate::mutation::Mutation;
 use crate::network::Wires;
 use crate::users::{Ask, Users, is_between};
 
-/// Which modes users want.
+/// The lock modes that users request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Modes {
     #[default]
     Any,
-    /// PR and CW above all.
+    /// Mostly PR and CW.
     Middle,
     Exclusive,
 }
 
-/// What a seed makes of a world.
+/// The parameters of a simulation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Plan {
     pub seed: u64,
@@ -33,24 +33,24 @@ pub struct Plan {
     pub processes: usize,
     pub locks_each: usize,
     pub resources: u64,
-    /// How often users ask for something.
+    /// The number of requests that users make.
     pub asks: u32,
     pub modes: Modes,
-    /// They lose their patience.
+    /// Users cancel requests that are waiting.
     pub cancels: bool,
-    /// They keep what they have while they wait for more.
+    /// Users keep their locks while they wait for more.
     pub deadlocks: bool,
-    /// How long those who are told take to give way.
+    /// How long a holder takes to release its lock after a blocking notification.
     pub keeps: Duration,
-    /// How often a node loses its power,
+    /// The number of node power failures.
     pub crashes: u32,
-    /// its network,
+    /// The number of times that a node is partitioned from the network.
     pub cuts: u32,
-    /// or stands still.
+    /// The number of times that a node is paused.
     pub pauses: u32,
-    /// How often a connection breaks between nodes that are well,
+    /// The number of times that a connection between healthy nodes breaks.
     pub flaps: u32,
-    /// and a node leaves in order.
+    /// The number of times that a node leaves cleanly.
     pub leaves: u32,
     pub mutation: Option<Mutation>,
 }
@@ -68,12 +68,12 @@ impl Plan {
         }
     }
 
-    /// Nothing happens but what users do.
+    /// Returns whether the plan has no failures or departures.
     pub fn is_calm(&self) -> bool {
         self.crashes + self.cuts + self.pauses + self.flaps + self.leaves == 0
     }
 
-    /// Users ask without any flags.
+    /// Returns whether users make requests without optional flags.
     pub fn is_plain(&self) -> bool {
         self.deadlocks || self.modes == Modes::Exclusive
     }
@@ -81,13 +81,13 @@ impl Plan {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// Nodes come together.
+    /// The nodes form the cluster.
     Begin,
-    /// Users do things, and accidents happen.
+    /// Users make requests, and failures are injected.
     Busy,
-    /// Nobody does anything.
+    /// Users are idle.
     Still,
-    /// Users give up what they have.
+    /// Users release their locks.
     Drain,
 }
 
@@ -118,18 +118,18 @@ pub enum Event {
 
 pub struct Node {
     pub machine: Option<Lockspace>,
-    /// Counts its starts.
+    /// The incarnation, which counts the node's starts.
     pub life: u64,
     pub is_cut: bool,
     pub is_paused: bool,
-    /// Its users ask for nothing any more.
+    /// The node is leaving, so its users make no more requests.
     pub is_leaving: bool,
-    /// Until when it may act.
+    /// When the node's lease expires.
     pub lease: Mono,
-    /// Since when it is away, and since when not.
+    /// When the node last became unreachable. `back` is when it last returned.
     pub gone: Mono,
     pub back: Mono,
-    /// When its last word takes its place.
+    /// When the node's latest broadcast will be ordered.
     pub words: Mono,
 }
 
@@ -159,7 +159,7 @@ macro_rules! say {
 }
 pub(crate) use say;
 
-/// Runs a world to its end; gives the hash of what happened.
+/// Runs a simulation to completion and returns the hash of its trace.
 pub fn run(plan: Plan) -> u64 {
     let mut world = World::new(plan);
     world.live();
@@ -204,7 +204,7 @@ impl World {
         let asks = self.plan.asks;
         let is_over = |w: &World| w.users.asked >= asks && w.is_whole();
         self.run_until(Duration::from_secs(100), is_over);
-        // Where something is done wrong, another check says what.
+        // If a mutation is active, leave the failure to a more specific check.
         Check::AtRest.demand(is_over(self) || self.lies.is_some(), || "the busy time never ends".to_owned());
         self.phase = Phase::Still;
         self.run_for(Duration::from_secs(3));
@@ -240,7 +240,7 @@ impl World {
         }
     }
 
-    /// All nodes are there, and nothing is about to happen to any.
+    /// Returns whether all nodes are members and no failure is scheduled.
     fn is_whole(&self) -> bool {
         let accident = |event: &Event| {
             use Event::*;
@@ -251,7 +251,7 @@ impl World {
             && !self.time.planned().any(accident)
     }
 
-    /// Nothing is on its way.
+    /// Returns whether no message is in flight.
     fn is_still(&self) -> bool {
         !self.time.planned().any(|e| matches!(e, Event::Hear(..) | Event::Word(..) | Event::Frame(..)))
     }
@@ -280,7 +280,7 @@ impl World {
         }
     }
 
-    /// Lets a machine do something, and carries what follows.
+    /// Calls a node's state machine and dispatches its output.
     pub fn call(&mut self, node: usize, f: impl FnOnce(&mut Lockspace, Mono)) {
         let now = self.time.now();
         let Some(machine) = &mut self.nodes[node].machine else { return };
@@ -395,7 +395,7 @@ impl World {
         }
     }
 
-    /// Everybody knows the same, and no recovery is under way.
+    /// Checks that all members agree and that no recovery is in progress.
     fn look_at_members(&self) {
         self.look_at_masters();
         for (n, machine) in self.machines() {
@@ -424,7 +424,7 @@ impl World {
         self.nodes.iter().enumerate().filter_map(|(n, node)| Some((n, node.machine.as_ref()?)))
     }
 
-    /// Masters know of each lock what its holder knows.
+    /// Checks that the master and the holder agree on the state of each lock.
     fn look_at_copies(&self) {
         let now = self.time.now();
         let mut said: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -445,7 +445,7 @@ impl World {
         }
     }
 
-    /// Everybody got what it waited for, and gave it up.
+    /// Checks that no request is still waiting after users have released their locks.
     fn look_at_rest(&self) {
         let Some((token, own)) = self.users.locks.iter().find(|(_, o)| o.under.is_some()) else { return };
         let Some(under) = own.under else { return };

@@ -1,28 +1,29 @@
-//! Two to five nodes with one lockspace, from a seed: users that lock, convert, cancel and give way, nodes that lose their power, are cut off,
-//! stand still or leave, connections that break, and a cluster that tells of it by the rules of `ha_node::group`.
+//! A seeded simulation of two to five nodes with one lockspace. Users lock, convert, cancel, and release locks when notified.
+//! Nodes lose power, are partitioned, pause or leave, and connections break. A model cluster reports these events by the rules of
+//! `ha_node::group`.
 //!
-//! What has to hold, and who sees it broken. A name in capitals is a [`check::Check`] of this world: each has a mutation in [`mutation`] that it
-//! finds, and a test that says so.
+//! The table lists the invariants and the checks that detect violations. Each capitalized name is a [`check::Check`]. For each
+//! check, [`mutation`] has a mutation, and a test verifies that the check detects it.
 //!
-//! | | invariant | seen by |
+//! | | invariant | checked by |
 //! |---|---|---|
-//! | 1 | no two nodes that may act rely on modes that exclude each other | `Exclusive`, at each grant |
-//! | 2 | members that heard the same news know the same masters | `OneMaster` |
-//! | 3 | a master and a holder know the same of a lock when nothing is on its way | `Agree` |
-//! | 4 | nobody waits for nothing, and who came first is served first | `AtRest`, when nothing is on its way and at the end; `InOrder`, where users say no flags and no node is lost |
-//! | 5 | what was taken ends once | `Once`, at each end; `AtRest`, for those that never end |
-//! | 6 | who is in the way hears of it | `Told`, when nothing is on its way; half of all holders give way only when they are told |
-//! | 7 | a reader of a value block has what was written last, or hears that it may not | `Value` |
-//! | 8 | what a lost node holds is its own until it was fenced | `Fenced` |
-//! | 9 | what is older than a master has no effect, and who may not act grants nothing | `Agree` and `Exclusive`, with frames that come after the end of their connection; `Quorum` |
-//! | 10 | recoveries may be interrupted by others, and end | `Recovered` |
-//! | 11 | each deadlock has one victim, and there is none without one | `Deadlock`, by a graph of what all users hold and want |
+//! | 1 | no two nodes with valid leases rely on incompatible modes | `Exclusive`, at each grant |
+//! | 2 | members that received the same events agree on the masters | `OneMaster` |
+//! | 3 | the master and the holder agree on a lock when no message is in flight | `Agree` |
+//! | 4 | no request waits unless it is blocked, and requests are granted in order | `AtRest`, when idle and at the end; `InOrder`, without flags or failures |
+//! | 5 | each accepted request completes exactly once | `Once`, at each completion; `AtRest`, for requests that never complete |
+//! | 6 | a holder that blocks a request is notified | `Told`, when no message is in flight; half of all holders release only when notified |
+//! | 7 | a reader gets the latest value block, or is told that it may be invalid | `Value` |
+//! | 8 | a failed node keeps its locks until it is fenced | `Fenced` |
+//! | 9 | frames older than the master are ignored; no grants without a lease | `Agree` and `Exclusive`, with frames that outlive their connection; `Quorum` |
+//! | 10 | recovery completes, even if another recovery interrupts it | `Recovered` |
+//! | 11 | each deadlock has one victim, and there is no victim without a deadlock | `Deadlock`, using the wait-for graph of all users |
 //! | 12 | NOQUEUE does not wait | `NoWait` |
-//! | 13 | nothing is left of what was given up | `NoLeak` |
-//! | 15 | conversions between PR and CW outlive their master in a legal mode | `Middle` |
-//! | 16 | the same seed gives the same world | `Replay` |
+//! | 13 | released locks leave no state behind | `NoLeak` |
+//! | 15 | conversions between PR and CW survive the loss of their master in a legal mode | `Middle` |
+//! | 16 | the same seed produces the same run | `Replay` |
 //!
-//! `SEED=7 TRACE=1 cargo test -p plinth-ha-dlm --test world` shows one seed, `SEEDS=10000` runs so many.
+//! `SEED=7 TRACE=1 cargo test -p plinth-ha-dlm --test world` traces one seed, and `SEEDS=10000` sets the number of seeds.
 
 #![allow(clippy::unwrap_used)]
 
@@ -38,10 +39,10 @@ use ::world::seeds::{caught, each_seed_and};
 use check::Check;
 use life::{Modes, Plan, ms, run};
 
-/// Seeds of each mutation, of which one has to show it.
+/// The number of seeds tried for each mutation. At least one must detect it.
 const SEEDS: u64 = 25;
 
-/// Runs a world of each seed, as `plan` makes it.
+/// Runs a simulation for each seed, with the parameters that `plan` returns.
 fn each(usual: u64, plan: impl Fn(Plan) -> Plan) {
     each_seed(usual, |seed| {
         run(plan(Plan::new(seed)));
@@ -70,7 +71,7 @@ fn nodes_lose_their_power() {
 
 #[test]
 fn nodes_are_cut_off_and_stand_still() {
-    // In this one, a node that is alone finds a deadlock whose victim cannot give way yet.
+    // With this seed, an isolated node detects a deadlock whose victim cannot back off yet.
     each_seed_and(25, &[1352], |seed| {
         run(Plan { cuts: 3, pauses: 2, ..Plan::new(seed) });
     });
@@ -78,7 +79,7 @@ fn nodes_are_cut_off_and_stand_still() {
 
 #[test]
 fn recoveries_are_interrupted() {
-    // In these, a node that starts again hears the answer to what it asked before.
+    // With these seeds, a restarted node receives the reply to a request from its previous incarnation.
     each_seed_and(25, &[6257, 7772], |seed| {
         run(Plan { crashes: 3, cuts: 3, pauses: 2, flaps: 5, leaves: 1, cancels: true, ..Plan::new(seed) });
     });
@@ -94,7 +95,7 @@ fn exclusive_locks_in_order() {
     each(25, |plan| Plan { modes: Modes::Exclusive, keeps: ms(3), crashes: (plan.seed % 3) as u32, ..plan });
 }
 
-/// Processes keep what they have while they wait for more.
+/// Returns a plan in which processes keep their locks while they wait for more.
 fn greedy(plan: Plan) -> Plan {
     let (modes, keeps) = (Modes::Exclusive, ms(50));
     Plan { deadlocks: true, modes, keeps, locks_each: 3, resources: 8, asks: 300, ..plan }
@@ -110,7 +111,7 @@ fn processes_wait_for_each_other_while_nodes_are_lost() {
     each(25, |plan| Plan { crashes: 2, flaps: 2, ..greedy(plan) });
 }
 
-/// Runs a world twice.
+/// Runs a simulation twice and checks that the traces match.
 fn replay(plan: Plan) {
     let (first, again) = (run(plan), run(plan));
     Check::Replay.demand(first == again, || format!("{first:x} and {again:x}"));

@@ -1,5 +1,5 @@
-//! What the world around the machines may be made to do wrong: how its checks are tested. Nothing of that is in the product: frames, news,
-//! leases and answers are changed on their way.
+//! Deliberate faults in the environment of the state machines, used to test the checks. None of this is in the product: the
+//! mutations alter frames, events, leases and replies in transit.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -13,50 +13,50 @@ use plinth_ha_dlm::{Flags, Mode};
 use crate::check::Check;
 use crate::life::{Modes, Phase, Plan, World, ms};
 
-/// One thing that is done wrong.
+/// A deliberate fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutation {
-    /// The group hears that a lost node is harmless before it is.
+    /// The group is told that a failed node is fenced before it is.
     FenceEarly,
-    /// Nodes think that they may act for longer than they may.
+    /// Nodes are told that their leases last longer than they do.
     LongLease,
-    /// One node does not hear who is master now.
+    /// One node misses changes of master.
     LoseMove,
-    /// Frames count as written in the epoch that their receiver is in.
+    /// Frames are relabeled with the receiver's current epoch.
     OldAsNew,
-    /// A new master is told of a weaker mode than its holder has.
+    /// A new master is told a weaker mode than the holder has.
     TellLess,
-    /// Who gave up its mode in a conversion does not hear of it.
+    /// A holder is not told that it was demoted during a conversion.
     LoseDemoted,
-    /// Requests of one node go before all others.
+    /// One node's requests jump to the head of the queue.
     PushIn,
-    /// Answers of a master are lost, in the end.
+    /// The master's replies are dropped during the final phase.
     LoseAnswer,
-    /// Users hear of an end twice.
+    /// Completions are delivered to users twice.
     AnswerTwice,
-    /// Who is in the way is not told.
+    /// Blocking notifications are dropped.
     LoseBlocks,
-    /// What was written with an unlock is lost.
+    /// The value block written with an unlock is dropped.
     LoseValue,
-    /// A new master does not hear that it was told everything.
+    /// A new master never learns that it has received all locks.
     LoseTold,
-    /// The master of a victim does not hear of it.
+    /// The message that names a deadlock victim never reaches the victim's master.
     LoseVictim,
-    /// Who waits is said to wait for itself.
+    /// Each waiter is reported as waiting for itself.
     WrongWaits,
-    /// A master does not hear that a request does not want to wait.
+    /// The NOQUEUE flag is removed from requests to the master.
     ForgetNoQueue,
-    /// Nobody looks after what is not used any more.
+    /// Timers never fire, so unused resources are not reclaimed.
     SkipTicks,
-    /// A new master hears of conversions between PR and CW that they want what they have.
+    /// For conversions between PR and CW, a new master is told that the requested mode is the granted mode.
     ForgetMiddle,
-    /// Chances are other ones each time.
+    /// The random numbers differ between runs.
     OtherDice,
 }
 
 use Mutation::*;
 
-/// Each of them, the check that has to see it, and a world in which it matters.
+/// Returns each mutation, the check that must detect it, and a plan that triggers it.
 pub fn all() -> Vec<(Mutation, Check, Plan)> {
     let plan = Plan { nodes: 3, ..Plan::new(0) };
     let deaths = Plan { crashes: 4, ..plan };
@@ -86,7 +86,7 @@ pub fn all() -> Vec<(Mutation, Check, Plan)> {
 }
 
 impl World {
-    /// Whether that is done wrong now.
+    /// Returns whether the mutation is currently active.
     pub fn does(&self, mutation: Mutation) -> bool {
         self.lies == Some(mutation)
     }
@@ -101,7 +101,7 @@ impl World {
         }
     }
 
-    /// What becomes of news that reach a node. None: it does not hear them.
+    /// Applies the mutation to an event that arrives at a node. Returns `None` to drop the event.
     pub fn distort_news(&mut self, node: usize, news: News) -> Option<News> {
         if !self.does(LoseMove) || node != 1 {
             return Some(news);
@@ -113,7 +113,7 @@ impl World {
         Some(news).filter(|news| !moves(news))
     }
 
-    /// What becomes of a frame that is sent.
+    /// Applies the mutation to an outgoing frame.
     pub fn distort_frame(&mut self, from: usize, frame: Vec<u8>) -> Vec<u8> {
         if self.lies.is_none() {
             return frame;
@@ -127,7 +127,7 @@ impl World {
         other
     }
 
-    /// What becomes of a frame that arrives.
+    /// Applies the mutation to an incoming frame.
     pub fn distort_epoch(&self, to: usize, frame: &mut [u8]) {
         if let Some(machine) = self.nodes[to].machine.as_ref().filter(|_| self.does(OldAsNew)) {
             let epoch = machine.epoch().max(wire::epoch(frame).unwrap());

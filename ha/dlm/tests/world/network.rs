@@ -1,4 +1,5 @@
-//! Connections between nodes: what is sent arrives once, in order and late, or the connection ends, and each side hears of that by itself.
+//! Simulated connections between nodes. A frame arrives once, in order and after a delay, unless the connection breaks. Each side
+//! notices a break independently.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,13 +11,13 @@ use crate::life::{Event, World, ms, say, us};
 
 #[derive(Default)]
 pub struct Wire {
-    /// Which connection each side knows of; 0: none.
+    /// The connection number that each side knows, or 0 for none.
     sides: [u64; 2],
-    /// The one that works.
+    /// The number of the working connection.
     number: u64,
-    /// To each side.
+    /// The frames in flight to each side.
     flight: [VecDeque<(u64, Vec<u8>)>; 2],
-    /// From each side, for the next connection.
+    /// The frames that each side has queued for the next connection.
     waits: [Vec<Vec<u8>>; 2],
     last: [Mono; 2],
 }
@@ -27,7 +28,7 @@ pub struct Wires {
     next: u64,
 }
 
-/// The wire between two nodes, and which side the first one is.
+/// Returns the key of the wire between two nodes, and the side of `from`.
 fn ends(from: usize, to: usize) -> ((usize, usize), usize) {
     ((from.min(to), from.max(to)), usize::from(from > to))
 }
@@ -50,7 +51,7 @@ impl World {
         let wire = self.wires.all.entry(ends).or_default();
         match wire.sides[side] {
             0 => wire.waits[side].push(frame),
-            // It goes into a connection that is over.
+            // The frame is sent on a broken connection and is lost.
             number if number != wire.number => {}
             number => {
                 let usual = self.random.time(us(50), us(900));
@@ -83,12 +84,12 @@ impl World {
         assert!(good, "{to} cannot read what {from} said");
     }
 
-    /// What is on its way is lost, and each side hears later that the connection is over.
+    /// Breaks a connection. Frames in flight are lost, and each side notices the break later.
     pub fn break_wire(&mut self, a: usize, b: usize) {
         let (ends, _) = ends(a, b);
         let wire = self.wires.all.entry(ends).or_default();
         wire.number = 0;
-        // Some of it may be read after the end, as if it were of the next connection.
+        // Some frames may still be read after the break, as if they belonged to the next connection.
         for (frames, (to, from)) in wire.flight.iter_mut().zip([(ends.0, ends.1), (ends.1, ends.0)]) {
             for (_, frame) in frames.drain(..) {
                 let after = self.random.time(ms(100), ms(400));
@@ -104,7 +105,7 @@ impl World {
         }
     }
 
-    /// A frame of a connection that is over. It may have no effect.
+    /// Delivers a frame from a broken connection. It must have no effect.
     pub fn arrive_late(&mut self, from: usize, to: usize, mut frame: Vec<u8>) {
         if !self.is_away(to) && !self.is_away(from) {
             self.distort_epoch(to, &mut frame);
@@ -133,7 +134,7 @@ impl World {
         self.time.after(after, Event::Connect(a, b));
     }
 
-    /// Both sides are ready for another one, if they are.
+    /// Establishes a new connection if both sides are ready.
     pub fn connect(&mut self, a: usize, b: usize) {
         if self.nodes[a].machine.is_none() || self.nodes[b].machine.is_none() {
             return;
@@ -164,7 +165,7 @@ impl World {
         self.lies = lies;
     }
 
-    /// A node is off: its side of each connection is gone, and the others hear of it.
+    /// Closes all connections of a node that was powered off. Its peers notice later.
     pub fn cut_off(&mut self, node: usize) {
         for other in (0..self.nodes.len()).filter(|other| *other != node).collect::<Vec<_>>() {
             self.break_wire(node, other);
@@ -176,7 +177,7 @@ impl World {
         }
     }
 
-    /// A connection breaks, though both nodes are well.
+    /// Breaks a random connection, although both nodes are healthy.
     pub fn flap(&mut self) {
         let all: Vec<(usize, usize)> = self.wires.all.keys().copied().collect();
         if all.is_empty() {

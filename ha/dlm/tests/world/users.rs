@@ -1,4 +1,4 @@
-//! Processes that take locks and give them up, and what they know together: more than any node of the cluster does.
+//! Simulated processes that acquire and release locks, and their combined state, which is more complete than any node's view.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::check::Check;
 use crate::life::{Event, Modes, Phase, World, ms, say, us};
 use crate::mutation::Mutation;
 
-/// What is under way with a lock.
+/// The kind of request that is in flight for a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ask {
     New,
@@ -27,13 +27,13 @@ pub struct Under {
     pub mode: Mode,
     pub flags: Flags,
     pub since: Mono,
-    /// What it writes into the value block.
+    /// The value that the request writes to the value block.
     writes: Option<u64>,
-    /// What was there for good when it asked.
+    /// The last committed value when the request was made.
     committed: u64,
 }
 
-/// A lock as its process knows it.
+/// A lock as seen by its process.
 #[derive(Clone, Debug)]
 pub struct Own {
     pub node: usize,
@@ -43,48 +43,49 @@ pub struct Own {
     pub id: Option<LockId>,
     pub held: Option<Mode>,
     pub under: Option<Under>,
-    /// Somebody waits for it.
+    /// The process has received a blocking notification for this lock.
     pub told: bool,
-    /// It stays until then.
+    /// The process keeps the lock until it receives a blocking notification.
     keeps: bool,
-    /// When it asked for what it holds.
+    /// When the process requested the mode that it holds.
     since: Mono,
 }
 
-/// What was written into a value block.
+/// The history of writes to a value block.
 #[derive(Default)]
 struct Written {
     last: u64,
     committed: u64,
-    /// Not over yet, and by whom.
+    /// Incomplete writes, each with its writer's node and incarnation.
     open: BTreeMap<u64, (usize, u64)>,
-    /// Since when nobody has had a lock.
+    /// Since when no process has held a lock on the resource.
     free: Option<Mono>,
-    /// The last one that was forgotten, since nobody had one for long.
+    /// The latest value that may have been dropped because the resource was unlocked for a long time.
     freed: u64,
 }
 
-/// For how long a resource is kept that nobody has a lock of, about.
+/// Approximately how long a resource without locks is retained.
 const FORGOTTEN: Duration = Duration::from_secs(9);
-/// Of a writer that is gone.
+/// Marks a write whose writer no longer exists.
 const NOBODY: (usize, u64) = (usize::MAX, 0);
 
 #[derive(Default)]
 pub struct Users {
-    /// By the token of what was asked last.
+    /// All locks, keyed by the token of their latest request.
     pub locks: BTreeMap<u64, Own>,
     next: u64,
     values: BTreeMap<usize, Written>,
-    /// What processes had asked that are gone.
+    /// The tokens of outstanding requests of processes that have exited.
     left: BTreeSet<u64>,
-    /// What was under way, and until when.
+    /// Past requests and locks, each with the time at which it ended.
     ended: Vec<(Mono, Own)>,
     pub asked: u32,
-    /// When a life heard last that a lock is in the way.
+    /// The time of the latest blocking notification, by node, incarnation and lock.
     heard: BTreeMap<(usize, u64, LockId), Mono>,
 }
 
-/// PR and CW do not go together, and each may become the other one.
+/// Returns whether this is a conversion between PR and CW. The two modes are incompatible, and each can be converted to the
+/// other.
 pub fn is_between(held: Option<Mode>, wanted: Mode, flags: Flags) -> bool {
     let middle = |mode: Mode| matches!(mode, Mode::Pr | Mode::Cw);
     let other = [(Flags::ALTPR, Mode::Pr), (Flags::ALTCW, Mode::Cw)];
@@ -93,7 +94,7 @@ pub fn is_between(held: Option<Mode>, wanted: Mode, flags: Flags) -> bool {
 }
 
 impl Own {
-    /// What its process may rely on.
+    /// Returns the mode that the process may rely on.
     fn relies_on(&self) -> Option<Mode> {
         let held = self.held?;
         match self.under {
@@ -112,7 +113,7 @@ pub fn name(resource: usize) -> Vec<u8> {
 }
 
 impl Users {
-    /// A life can do nothing any more.
+    /// Drops the locks of an incarnation that can no longer act.
     pub fn void(&mut self, now: Mono, node: usize, incarnation: u64) {
         let is_over = |own: &Own| own.node == node && own.life <= incarnation;
         self.ended.extend(self.locks.values().filter(|own| is_over(own)).map(|own| (now, own.clone())));
@@ -121,7 +122,7 @@ impl Users {
         self.look_for_free(now);
     }
 
-    /// What a life wrote and did not hear the end of may be there, or not.
+    /// Marks an incarnation's unacknowledged writes as in doubt.
     fn lose_writes(&mut self, node: usize, incarnation: u64) {
         let open = self.values.values_mut().flat_map(|written| written.open.values_mut());
         open.filter(|by| by.0 == node && by.1 <= incarnation).for_each(|by| *by = NOBODY);
@@ -138,7 +139,7 @@ impl Users {
         }
     }
 
-    /// Nobody is left who could know anything.
+    /// Allows all values to be lost, because no node that knew them remains.
     pub fn forget_values(&mut self) {
         self.values.values_mut().for_each(|written| written.freed = written.last);
     }
@@ -150,7 +151,7 @@ impl Users {
 }
 
 impl World {
-    /// A process does something.
+    /// Runs one random action of a process.
     pub fn turn(&mut self, node: usize, process: usize, life: u64) {
         let n = &self.nodes[node];
         let is_over = self.phase == Phase::Drain && self.users.locks.is_empty();
@@ -201,7 +202,7 @@ impl World {
         }
     }
 
-    /// A process ends, with all that it has and waits for. Another one has its number then.
+    /// Terminates a process with all of its locks and requests. A new process then reuses its PID.
     fn exit(&mut self, node: usize, process: usize) {
         say!(self, "{node}.{process} ends");
         let life = self.nodes[node].life;
@@ -219,7 +220,7 @@ impl World {
         self.users.look_for_free(self.time.now());
     }
 
-    /// Some do not wait for ever.
+    /// Occasionally cancels a waiting request or force-unlocks its lock.
     fn lose_patience(&mut self, node: usize, token: u64) {
         let own = &self.users.locks[&token];
         let (Some(under), Some(id)) = (own.under, own.id) else { return };
@@ -295,7 +296,7 @@ impl World {
         Some(Under { ask, mode, flags, since: self.time.now(), writes, committed })
     }
 
-    /// The next value, if that mode may write it.
+    /// Allocates the next value, if this change of mode may write the value block.
     fn write(&mut self, node: usize, resource: usize, held: Option<Mode>, to: Option<Mode>) -> Option<u64> {
         let held = held.filter(|mode| mode.writes())?;
         if to.is_some_and(|to| !held.gives_up(to)) {
@@ -350,7 +351,7 @@ impl World {
         if !is_busy {
             self.users.locks.remove(&token);
         }
-        // Before a forced one the other thing ends, and is told of.
+        // A forced unlock first ends the pending request, whose completion is still reported.
         self.users.locks.insert(next, Own { under, ..own });
         let mut reply = Err(Refusal::NoMember);
         self.call(node, |machine, now| reply = machine.unlock(now, id, flags, next, value.as_ref()));
@@ -380,7 +381,7 @@ impl World {
         self.users.look_for_free(self.time.now());
     }
 
-    /// It was not even begun.
+    /// Handles a request that was rejected without being started.
     fn refused(&mut self, token: u64, refusal: Refusal) {
         say!(self, "{token}: {refusal}");
         let Some(mut own) = self.users.locks.remove(&token) else { return };
@@ -430,7 +431,7 @@ impl World {
         self.time.after(after, Event::GiveWay(node, life, lock));
     }
 
-    /// A process that was told gives its lock up, though it may wait for another one.
+    /// Releases a lock after a blocking notification, even though the process may be waiting for another lock.
     pub fn give_way(&mut self, node: usize, life: u64, lock: LockId) {
         if self.nodes[node].life != life || self.nodes[node].machine.is_none() {
             return;
@@ -504,7 +505,8 @@ impl World {
         }
     }
 
-    /// While nothing is on its way: where some wait, a holder is in the way of one of them, and each such holder has heard of it.
+    /// Checks, while no message is in flight, that a resource with waiters has a holder that blocks one of them, and that every
+    /// such holder has been notified.
     pub fn look_at_waits(&self) {
         for resource in 0..self.plan.resources as usize {
             let all = || self.users.locks.iter().filter(|(_, own)| own.resource == resource);
@@ -528,7 +530,7 @@ impl World {
         }
     }
 
-    /// Nobody has what does not go with it.
+    /// Checks that no other lock is incompatible with this one.
     fn look_at_others(&self, token: u64, own: &Own) {
         let Some(mode) = own.relies_on() else { return };
         for (other, their) in &self.users.locks {
@@ -554,7 +556,7 @@ impl World {
                 || self.nodes[*node].machine.is_none()
                 || self.is_away(*node)
         };
-        // The last one that was written, but for those whose writers were lost before it was done.
+        // Expect the latest value, ignoring writes whose writers failed before completion.
         let mut least = written.last;
         while written.open.get(&least).is_some_and(is_gone) {
             least -= 1;
@@ -571,7 +573,7 @@ impl World {
         });
     }
 
-    /// Who came so much earlier that it was there first has been served.
+    /// Checks that no request is still waiting that was made early enough to have reached the master first.
     fn look_at_order(&self, token: u64, own: &Own, under: &Under) {
         if self.plan.modes != Modes::Exclusive
             || self.plan.deadlocks
@@ -597,11 +599,11 @@ impl World {
         Check::NoWait.demand(took <= most, || format!("{token} of {node} took {took:?}: {under:?}"));
     }
 
-    /// A victim was in a cycle.
+    /// Checks that a deadlock victim was part of a cycle.
     fn look_at_deadlock(&self, token: u64, own: &Own, under: &Under) {
         let mut all = self.users.locks.clone();
         all.insert(token, Own { under: Some(*under), ..own.clone() });
-        // Whoever was in it may have lost its patience before the victim heard of it.
+        // A member of the cycle may have canceled its request before the victim was notified.
         let late = self.users.ended.iter().filter(|(at, _)| *at >= under.since).map(|(_, own)| own.clone());
         all.extend((u64::MAX / 2..).zip(late));
         let key = |own: &Own| (own.node, own.life, own.process);

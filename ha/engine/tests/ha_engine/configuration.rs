@@ -1,4 +1,4 @@
-//! Three nodes with real sockets and files, in one process, whose cluster.conf changes while they run.
+//! Tests of cluster.conf changes on three running nodes, in one process with real sockets and files.
 
 use std::path::Path;
 use std::time::Duration;
@@ -34,7 +34,7 @@ fn start(root: &Root) -> Engine {
     Engine::start(root, Surroundings::default()).unwrap()
 }
 
-/// Waits until all of them see so many members, and have quorum.
+/// Waits until all engines see `count` members and have quorum.
 fn members(engines: &[&Engine], count: usize) {
     let here = |c: &Cluster| -> Vec<bool> {
         c.nodes.iter().filter(|n| n.standing == Standing::Member).map(|n| n.usable).collect()
@@ -51,7 +51,7 @@ fn configure(engine: &Engine, text: String) -> Result<Change, Objection> {
     engine.configure(LIMIT, |_| Ok(text)).unwrap()
 }
 
-/// Waits until the node goes by that text, and has it in its file.
+/// Waits until the node uses the configuration `text`, and checks that its file matches.
 fn goes_by(engine: &Engine, root: &Root, text: &str) {
     let current = || engine.ask(LIMIT, |node, _, _| node.text().to_owned()).unwrap();
     wait_for_state("the new configuration", current, |current| current == text);
@@ -85,7 +85,7 @@ fn all_nodes_take_another_configuration_or_none() {
         assert!(why.kind() == kind && why.to_string().contains(words), "{why:?}");
     }
 
-    // One is away, and meanwhile a node comes that it does not know.
+    // While one node is down, a node that it does not know is added.
     three.leave(LIMIT).unwrap();
     members(&[&one, &two], 2);
     let third = text(port, 3, 4, "");
@@ -99,7 +99,7 @@ fn all_nodes_take_another_configuration_or_none() {
     members(&[&one, &two, &three, &four], 4);
     goes_by(&three, &roots[2], &third);
 
-    // Who left may be deleted.
+    // A node that has left can be deleted.
     four.leave(LIMIT).unwrap();
     members(&[&one, &two, &three], 3);
     let last = text(port, 4, 3, "");

@@ -1,4 +1,5 @@
-//! Three nodes with real sockets and files, in one process: they come together, one leaves and comes back in another life.
+//! Tests with three nodes in one process, using real sockets and files. They form a cluster, and one leaves and rejoins as a new
+//! incarnation.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -50,13 +51,13 @@ fn status(engine: &Engine) -> Cluster {
     engine.ask(LIMIT, |node, report, _| report.cluster(node)).unwrap()
 }
 
-/// Waits until all of them are as they should be.
+/// Waits until the status of every engine satisfies `fits`.
 fn wait(engines: &[&Engine], fits: impl Fn(&Cluster) -> bool) {
     let all = || engines.iter().map(|e| status(e)).collect::<Vec<_>>();
     wait_for_state("the cluster status", all, |all| all.iter().all(&fits));
 }
 
-/// Waits until all of them see so many members, and have quorum.
+/// Waits until all engines see `count` members and have quorum.
 fn members(engines: &[&Engine], count: usize) {
     let here = |c: &Cluster| -> Vec<bool> {
         c.nodes.iter().filter(|n| n.standing == Standing::Member).map(|n| n.usable).collect()
@@ -133,7 +134,7 @@ fn members_of_a_group_hear_the_same_and_one_leaves() {
     first.leave(LIMIT).unwrap();
 }
 
-/// A machine without storage.
+/// A witness host without storage.
 struct Nothing;
 
 impl Admission for Nothing {
@@ -176,7 +177,7 @@ fn of_two_nodes_with_a_witness_each_can_be_the_last_one() {
     let disk = status(&second).disk.unwrap();
     assert!(disk.online && disk.state == "this node has its vote", "{disk:?}");
 
-    // Its lease outlives the restart.
+    // The node's lease survives the witness's restart.
     drop(server);
     let server = witness(address);
     wait(&[&second], |c| {
@@ -186,7 +187,7 @@ fn of_two_nodes_with_a_witness_each_can_be_the_last_one() {
     second.leave(LIMIT).unwrap();
 }
 
-/// What `mkqdisk -c` writes.
+/// Writes a quorum disk as `mkqdisk -c` does.
 fn make_quorum_disk(path: &Path, label: &str) {
     let layout = Layout::new(512).unwrap();
     let file = File::create(path).unwrap();
@@ -198,7 +199,7 @@ fn make_quorum_disk(path: &Path, label: &str) {
     }
 }
 
-/// Two nodes and a disk that their machines show as sdb: the last one is quorate, and it is so by the disk.
+/// Two nodes share a quorum disk that appears as sdb. The last remaining node stays quorate because of the disk's vote.
 #[test]
 fn a_quorum_disk_votes_for_its_master() {
     let dir = tempfile::tempdir().unwrap();
@@ -232,7 +233,7 @@ fn a_quorum_disk_votes_for_its_master() {
     });
     assert_eq!(status(&two).disk.unwrap().master, Some(NodeId(2)));
 
-    // Nobody writes any more, and it says so.
+    // After both nodes have left, their slots show that they no longer write.
     two.leave(LIMIT).unwrap();
     let layout = Layout::new(512).unwrap();
     for node in [1, 2].map(NodeId) {
@@ -266,7 +267,7 @@ fn a_node_that_is_in_the_cluster_tells_the_storage_that_could_fence_it() {
     let device = "<fencedevices><fencedevice name=\"san\" agent=\"fence_plinth\" ipaddr=\"x\"/></fencedevices></cluster>";
     std::fs::write(root.join(CONFIGURATION), conf.replace("</cluster>", device)).unwrap();
     let (tell, told) = std::sync::mpsc::channel();
-    // It fails once.
+    // The agent fails on its first call.
     let agent = move |run: &Run, _: &str| {
         let first = tell.send(run.clone()).is_ok() && run.verb == Verb::On;
         let again = FAILED.swap(true, Ordering::Relaxed);

@@ -1,5 +1,5 @@
-//! Two nodes with real sockets, and somebody who sends them everything that is not theirs: nothing that they agreed on moves, nobody
-//! is answered, and no handshake is computed for it.
+//! Tests with two nodes on real sockets and a sender of unauthenticated traffic. The agreed state must not change, and the nodes
+//! must neither reply nor compute a handshake.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -13,16 +13,16 @@ use testkit::wait::wait_for;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const CLUSTER_KEY: [u8; 32] = [9; 32];
-/// A silent node is dead after this time, ms.
+/// The time after which a silent node is declared dead, in milliseconds.
 const TOKEN_MS: u64 = 1000;
-/// How long a flood lasts: signs of life that it held back would be missed.
+/// The duration of a flood. It is long enough that delayed heartbeats would cause a timeout.
 const FLOOD: Duration = Duration::from_millis(TOKEN_MS * 3 / 2);
-/// Who sends it.
+/// The number of flooding threads.
 const FLOODERS: u32 = 4;
-/// Datagrams of each at most.
+/// The maximum number of datagrams per thread.
 const FLOOD_MAX: u64 = 1_000_000;
 
-/// What must not move: views, epoch, quorum; and how often a handshake was computed.
+/// The state that must not change: the view count, the epoch, quorum, and the number of handshakes computed.
 type Sight = (u64, u64, bool, u64);
 
 fn sight(engine: &Engine) -> Sight {
@@ -37,13 +37,13 @@ fn foreign(engine: &Engine) -> u64 {
     engine.ask(LIMIT, |node, _, _| node.foreign()).unwrap()
 }
 
-/// The third node of the cluster, as far as its links: with the right key, or with another one.
+/// The link layer of the cluster's third node, with either the correct key or a wrong one.
 struct Third {
     socket: UdpSocket,
     links: Links,
     random: SeededRandom,
     start: Instant,
-    /// Everything that it sent, and that came.
+    /// All datagrams sent and received.
     recorded: Vec<Vec<u8>>,
 }
 
@@ -60,7 +60,7 @@ impl Third {
         Third { socket, links, random, start: Instant::now(), recorded: Vec::new() }
     }
 
-    /// Talks for a moment; how many of the others it is connected with.
+    /// Exchanges datagrams briefly, and returns the number of connected peers.
     fn talk(&mut self) -> usize {
         let now = Mono::from_nanos(1 + self.start.elapsed().as_nanos() as u64);
         let mut cx = Cx { now, entropy: &mut self.random };
@@ -94,7 +94,7 @@ fn start(dir: &std::path::Path, port: u16, id: u8) -> Engine {
     Engine::start(&root, Surroundings::default()).unwrap()
 }
 
-/// Sends as fast as it can.
+/// Sends datagrams to the targets as fast as possible.
 fn flood(targets: &[SocketAddr]) {
     let socket = UdpSocket::bind("127.0.0.4:0").unwrap();
     let end = Instant::now() + FLOOD;
@@ -102,7 +102,7 @@ fn flood(targets: &[SocketAddr]) {
         let mut bytes = [0; 64];
         bytes[0] = 0x50 + (n % 8) as u8;
         for to in targets {
-            // A full queue is what it is about.
+            // Ignore errors, because filling the queue is the goal.
             let _ = socket.send_to(&bytes, to);
         }
     }
@@ -114,7 +114,7 @@ fn nobody_without_the_key_moves_anything() {
     let port = reserve_port();
     let engines = [1, 2].map(|id| start(dir.path(), port, id));
     wait_for("quorum of two", || engines.iter().all(|e| sight(e).2));
-    // A conversation with the right key, to be sent again later.
+    // Record an exchange with the correct key, to replay later.
     let mut third = Third::new(port, CLUSTER_KEY);
     wait_for("the third node is connected", || third.talk() == 2);
     let recorded = std::mem::take(&mut third.recorded);

@@ -1,4 +1,4 @@
-//! The witness's server over loopback: nodes with the right key, and everybody else.
+//! Tests of the witness server over loopback, with authenticated and unauthenticated clients.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -20,12 +20,12 @@ use testkit::wait::wait_for;
 const LIMIT: Duration = Duration::from_secs(60);
 const KEY: [u8; 32] = [7; 32];
 
-/// Storage that says what it was told, and closes only when `open_way` lets it.
+/// Mock storage that records its requests, and closes access only when `drains` is false.
 #[derive(Default)]
 struct Storage {
     closed: Mutex<Vec<Life>>,
     initiators: Mutex<Vec<String>>,
-    /// Closings wait while this is true.
+    /// `close` blocks while this is true.
     drains: Mutex<bool>,
     drained: Condvar,
 }
@@ -122,7 +122,7 @@ fn life(node: u32, incarnation: u64) -> Life {
     }
 }
 
-/// Grows.
+/// Returns an increasing request number.
 fn number() -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     LAST.fetch_add(1, Ordering::Relaxed) + 1
@@ -153,7 +153,7 @@ fn of_two_that_fence_each_other_one_is_refused() {
     std::thread::scope(|scope| {
         let first = scope.spawn(|| world.fence(1, 2));
         wait_for("the first fence request", || !world.storage.initiators.lock().unwrap().is_empty());
-        // The first one is not closed out yet, only about to be.
+        // The first fence request is still in progress, so its victim is not yet locked out.
         let second = world.fence(2, 1);
         assert!(matches!(second, Err(NotFenced::Refused(_))), "{second:?}");
         *world.storage.drains.lock().unwrap() = false;
@@ -192,7 +192,7 @@ fn say(address: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     socket.set_read_timeout(Some(LIMIT)).unwrap();
     socket.write_all(bytes).unwrap();
     let mut answer = Vec::new();
-    // It may be reset where the server did not take all of it.
+    // The connection may be reset if the server did not read all of the bytes.
     let _ = socket.read_to_end(&mut answer);
     answer
 }
@@ -208,7 +208,7 @@ fn garbage_and_oversize_end_their_connection_and_nothing_else() {
     assert_eq!((status.requests, status.refused), (1, 3));
 }
 
-/// Passes one connection on, and gives what the client sent.
+/// Proxies one connection and returns the bytes that the client sent.
 fn record(to: SocketAddr, client: impl FnOnce(String)) -> Vec<u8> {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let name = listener.local_addr().unwrap().to_string();
@@ -251,18 +251,18 @@ fn a_recorded_request_is_worth_nothing() {
 fn strangers_who_say_nothing_keep_nobody_out() {
     let world = world();
     let mut known = world.open();
-    // More than there is room for; some begin a frame and do not end it.
+    // Open more connections than the server allows. Some send an incomplete frame.
     let slow: Vec<TcpStream> = (0..300)
         .map(|n| {
             let mut socket = TcpStream::connect(world.address()).unwrap();
-            // The oldest ones are closed by then.
+            // The server has closed the oldest connections by now.
             let _ = socket.write_all(&[0, 60, 1][..n % 4]);
             socket
         })
         .collect();
     assert_eq!(world.fence(1, 2), Ok(()));
     drop(slow);
-    // It had no request yet, and was one of the strangers: whoever loses its place asks anew.
+    // This connection had sent no request yet, so it counted as unauthenticated. A client that is evicted reconnects.
     if known.ask(&claim(1, false), LIMIT).is_err() {
         known = world.open();
         known.ask(&claim(1, false), LIMIT).unwrap();

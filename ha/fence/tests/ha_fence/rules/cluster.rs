@@ -1,4 +1,4 @@
-//! A few members whose broadcasts arrive at once, and devices that answer when the test says so.
+//! A test cluster with instant broadcasts, and fence devices whose replies the test controls.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,13 +11,13 @@ pub fn parameters(text: &str) -> Parameters {
     pairs.map(|(k, v)| (k.to_owned(), v.to_owned())).collect()
 }
 
-/// `DEVICE key=value ...`
+/// Parses a device in the form `DEVICE key=value ...`.
 pub fn device(text: &str) -> MethodDevice {
     let (name, rest) = text.split_once(' ').unwrap_or((text, ""));
     MethodDevice { name: name.into(), parameters: parameters(rest) }
 }
 
-/// Every node has these methods, each a list of devices.
+/// Builds a configuration in which every node has these methods, each a list of devices.
 pub fn conf(n: u32, methods: &[&[&str]]) -> ClusterConf {
     let method = |(at, devices): (usize, &&[&str])| Method {
         name: format!("m{at}"),
@@ -67,9 +67,9 @@ pub struct Cluster {
     pub now: u64,
     pub epoch: u64,
     pub words: VecDeque<(NodeId, Vec<u8>)>,
-    /// The only node hears itself.
+    /// A lone node delivers its broadcasts to itself.
     pub alone: bool,
-    /// Broadcasts wait.
+    /// Broadcasts are held back.
     pub held: bool,
     pub runs: Vec<Run>,
     pub said: Vec<(u32, Output)>,
@@ -80,7 +80,7 @@ pub const NEW: Standing = Standing::Fresh;
 pub const ON: Standing = Standing::Continuing;
 
 impl Cluster {
-    /// These nodes start together.
+    /// Starts these nodes together.
     pub fn new(conf: ClusterConf, ids: &[u32]) -> Cluster {
         let mut cluster = Cluster {
             conf,
@@ -102,7 +102,7 @@ impl Cluster {
         cluster
     }
 
-    /// A cluster where everybody is there and let in.
+    /// Creates a cluster in which all nodes are admitted members.
     pub fn whole(conf: ClusterConf) -> Cluster {
         let ids: Vec<u32> = conf.nodes.iter().map(|n| n.id.0).collect();
         let mut cluster = Cluster::new(conf, &ids);
@@ -185,7 +185,7 @@ impl Cluster {
         }
     }
 
-    /// Seconds pass.
+    /// Advances time by `seconds`.
     pub fn pass(&mut self, seconds: u64) {
         let end = self.now + seconds * 1_000_000_000;
         loop {
@@ -200,7 +200,7 @@ impl Cluster {
         }
     }
 
-    /// The only thing that a device is asked.
+    /// Takes the pending device request, and asserts that there is exactly one.
     pub fn run(&mut self) -> Run {
         assert_eq!(self.runs.len(), 1, "{:?}", self.runs);
         self.runs.remove(0)
@@ -212,7 +212,7 @@ impl Cluster {
         self.settle();
     }
 
-    /// Who was fenced, as each node heard it.
+    /// Takes the fencing notifications as pairs of notified node and fenced node.
     pub fn fenced(&mut self) -> Vec<(u32, u32)> {
         let said = std::mem::take(&mut self.said);
         let fenced = |(at, output)| match output {
