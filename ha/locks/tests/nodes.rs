@@ -1,4 +1,4 @@
-//! Lock managers with their threads and connections.
+//! Tests of lock managers with real threads and connections.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::sync::mpsc::{Receiver, channel};
@@ -11,7 +11,7 @@ use plinth_ha_locks::session::{Ask, Heard, Session, TOKEN_MAX};
 use plinth_ha_locks::{Locks, Trouble};
 use testkit::wait::wait_for_value;
 
-/// After which a test gives up.
+/// The timeout for each wait in a test.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn lock(locks: &Locks, mode: Mode) -> Result<u64, Trouble> {
@@ -46,7 +46,7 @@ fn a_right_beside_others_becomes_one_alone_without_a_gap() {
     assert!(matches!(convert(one, Mode::Ex, Duration::ZERO), Err(Trouble::Refused(_))), "it is gone");
 }
 
-/// A session whose locks become NL, and leave a value, when they are in the way and have that token.
+/// A session that converts a lock to NL, and writes a value, if the lock blocks a request and has the token `GIVES_WAY`.
 struct User(Session, Receiver<Heard>);
 
 const GIVES_WAY: u64 = TOKEN_MAX;
@@ -108,7 +108,7 @@ fn exclusive(number: u64, token: u64) -> Ask {
 fn batches_are_answered_and_holders_called_back() {
     let nodes = Nodes::start(2).unwrap();
     let [one, other] = [1, 2].map(|node| User::new(nodes.node(node)));
-    // On the master, and away from it.
+    // Test with the holder both on the master and on another node.
     for (holder, waiter, first) in [(&one, &other, 0), (&other, &one, 100)] {
         holder.0.submit((first..first + 100).map(|number| exclusive(number, GIVES_WAY)).collect()).unwrap();
         assert!((0..100).all(|_| holder.done().status == Status::Granted));
@@ -160,7 +160,7 @@ fn a_node_that_is_in_no_lockspace_asks_the_others_and_joins_none() {
         assert_eq!(nowhere, "no node that answers is in lockspace other");
         assert_eq!(stranger.lockspaces().unwrap(), []);
     }
-    // The connections are as good as any.
+    // The connections opened for the queries also work for locking.
     let late = User::new(nodes.node(4));
     late.wants(2, 3);
     assert_eq!(late.done().status, Status::Granted);

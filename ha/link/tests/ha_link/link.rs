@@ -1,4 +1,4 @@
-//! What two nodes promise one another, case by case, on a network that does as it is told.
+//! Directed tests of the link guarantees between two nodes, on a network that the test controls.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -34,14 +34,14 @@ struct Flying {
 struct Net {
     time: Timeline<Flying>,
     random: SeededRandom,
-    /// Nodes 1 and 2; `None` where one does not run or is paused.
+    /// Nodes 1 and 2. A node is `None` if it is stopped or paused.
     nodes: [Option<Links>; 2],
-    /// Everything that was ever sent.
+    /// Every datagram sent so far.
     log: Vec<Flying>,
     events: Vec<(Mono, u32, Event)>,
-    /// From, path: nothing passes.
+    /// Pairs of sender and path on which all datagrams are dropped.
     cut: Vec<(u32, usize)>,
-    /// At these paths a node's machine says that nobody listens.
+    /// Pairs of node and path on which the node's host reports that the port is closed.
     closed: Vec<(u32, usize)>,
 }
 
@@ -66,7 +66,7 @@ impl Net {
         net
     }
 
-    /// Connected over so many paths, and quiet.
+    /// Creates two idle nodes that are connected over `paths` paths.
     fn up(paths: usize) -> Net {
         let mut net = Net::new([config(1, 1, paths), config(2, 1, paths)]);
         net.run(100 * MS);
@@ -144,7 +144,7 @@ impl Net {
         self.with(from, |links, cx| links.send(cx, NodeId(3 - from), bytes))
     }
 
-    /// What came at `id` since this was asked last.
+    /// Returns the messages that node `id` has received since the last call.
     fn messages(&mut self, id: u32) -> Vec<Vec<u8>> {
         let mut messages = Vec::new();
         self.events.retain_mut(|(_, at, event)| match event {
@@ -157,7 +157,7 @@ impl Net {
         messages
     }
 
-    /// Ups and downs since this was asked last.
+    /// Returns the up and down events since the last call.
     fn changes(&mut self) -> Vec<String> {
         let name = |(_, id, event): (Mono, u32, Event)| match event {
             Event::Up { .. } => Some(format!("{id} up")),
@@ -178,7 +178,7 @@ impl Net {
 #[test]
 fn a_small_message_is_one_datagram_at_once_and_acknowledgements_ride_along() {
     let mut net = Net::up(1);
-    // The keepalives of both are some time off.
+    // Neither node's next keepalive is due soon.
     net.run(5 * MS);
     let before = net.log.len();
     net.send(1, b"question").unwrap();
@@ -263,7 +263,8 @@ fn what_was_recorded_does_nothing_when_it_comes_again_or_back() {
         }
     }
     let handshakes = |log: &[Flying]| log.iter().filter(|f| f.bytes[0] != SEALED).count();
-    // A recorded call is answered, a recorded knock asks once a keepalive; neither is work with a key.
+    // A replayed call gets a reply, and a replayed knock triggers at most one call per keepalive. Neither needs a key
+    // computation.
     assert!(net.log.iter().all(|f| f.bytes.len() < 60 || f.bytes[0] == SEALED));
     assert!(handshakes(&net.log) <= handshakes(&log));
     net.run(1000 * MS);
@@ -286,7 +287,7 @@ fn a_new_life_replaces_the_old_one_at_once() {
             vec![format!("{id} up"), format!("{other} down: it was started again"), format!("{other} up")];
         expected.sort();
         assert_eq!(changes, expected);
-        // A life that is over does not come back.
+        // An earlier incarnation cannot return.
         net.start(config(id, 1, 1));
         net.run(2000 * MS);
         assert_eq!(net.changes(), [format!("{other} down: it was not heard for 500 ms")]);
@@ -324,14 +325,14 @@ fn when_one_end_is_deaf_both_know_it_within_the_deadtime() {
     }
 }
 
-/// What a node may do while it is not heard counts from that.
+/// A node's lease is measured from the last datagram that its peer is known to have received.
 #[test]
 fn a_node_knows_what_was_heard_of_it() {
     let mut net = Net::up(2);
     net.run(200 * MS);
     let (sent, deadtime) = net.with(1, |l, _| l.heard_by(NodeId(2))).unwrap();
     assert!(deadtime == 500 * MS && net.now().since(sent) <= 101 * MS, "two keepalives and the way");
-    // It hears the other one as before.
+    // Node 1 still receives from node 2.
     net.cut.extend([(1, 0), (1, 1)]);
     let last = net.now();
     net.run(400 * MS);
@@ -350,7 +351,7 @@ fn who_was_paused_learns_it_first() {
     let asleep = net.now();
     net.run(520 * MS);
     net.nodes[1] = sleeper;
-    // What waited in the socket comes before the tick.
+    // Datagrams queued in the socket are handled before the tick.
     let waited: Vec<_> = net.log.iter().filter(|f| f.to == 2 && f.at > asleep).cloned().collect();
     assert!(waited.len() > 10);
     net.deliver(&waited[0]);
@@ -435,7 +436,7 @@ fn new_keys_are_used_once_the_peer_has_them() {
     };
     let first = index(&net);
     net.run(599_890 * MS);
-    // The answer to the call for new keys is lost again and again, while the caller goes on.
+    // The reply to the rekey request is lost repeatedly, while the requester keeps sending.
     net.cut = vec![(2, 0)];
     for _ in 0..20 {
         net.send(1, b"more").unwrap();
@@ -498,7 +499,7 @@ fn garbage_does_nothing() {
     assert_eq!(net.changes(), [""; 0]);
 }
 
-/// As while nodes are started again one after the other, with another cluster.conf.
+/// This happens during a rolling restart with a new cluster.conf.
 #[test]
 fn of_two_nodes_with_different_times_the_slower_ones_hold() {
     let slow = Timers { keepalive: 1000 * MS, warntime: 5000 * MS, deadtime: 10_000 * MS };
@@ -521,7 +522,7 @@ fn of_two_nodes_with_different_times_the_slower_ones_hold() {
     }
 }
 
-/// A cluster of RHCS notices a silent node after ten seconds.
+/// Returns a configuration that detects a silent node after ten seconds, as RHCS does.
 fn patient(id: u32) -> LinkConfig {
     let timers = Timers { keepalive: 250 * MS, warntime: 5000 * MS, deadtime: 10_000 * MS };
     LinkConfig { timers, ..config(id, 1, 2) }
@@ -560,7 +561,7 @@ fn after_a_pause_a_lost_datagram_is_repeated_as_soon_as_before() {
     net.run(1000 * MS);
     let (two, before) = (net.nodes[1].take(), net.log.len());
     net.run(3000 * MS);
-    // Its socket has kept what came meanwhile.
+    // The node's socket has queued the datagrams that arrived during the pause.
     let kept: Vec<Flying> = net.log[before..].to_vec();
     net.nodes[1] = two;
     net.run(Duration::ZERO);

@@ -1,6 +1,6 @@
-//! Nodes on a virtual network that loses, repeats, reorders, delays, corrupts and replays datagrams, cuts paths in one direction or
-//! both, and nodes that pause, crash and start again. Within an association every message comes once and in order, silence is
-//! noticed in time by both ends, and what heals works again.
+//! A simulation of nodes that pause, crash and restart, on a network that loses, duplicates, reorders, delays, corrupts and
+//! replays datagrams, and cuts paths in one or both directions. It checks that messages within an association arrive once and in
+//! order, that both ends detect silence in time, and that links recover after repair.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -14,23 +14,23 @@ use world::{Datagrams, Dice, Timeline, Trace, Turn, Weather, each_seed, seeds};
 const MS: Duration = Duration::from_millis(1);
 const KEEPALIVE: Duration = Duration::from_millis(50);
 const DEADTIME: Duration = Duration::from_millis(500);
-/// A datagram takes so long at most.
+/// The maximum latency of a datagram.
 const DELAY: Duration = Duration::from_millis(5);
 
-/// A network that loses, repeats and delays so many of a thousand datagrams.
+/// Returns network conditions with the given rates of loss, duplication and delay, per thousand datagrams.
 fn weather(lost: u64, twice: u64, late: u64) -> Weather {
     let least = MS / 10;
     Weather { least, most: least, lateness: DELAY - least, lost, late, twice }
 }
 
-/// What one end knows of an association.
+/// One end's state of an association.
 #[derive(Default)]
 struct End {
-    /// How often this node had one with the peer.
+    /// The number of associations that this node has had with the peer.
     count: u64,
     incarnation: u64,
     sent: u64,
-    /// The life and count of the other end, by its first message.
+    /// The other end's incarnation and association count, taken from its first message.
     source: Option<(u64, u64)>,
     next: u64,
     since: Mono,
@@ -41,14 +41,14 @@ struct Node {
     entropy: SeededRandom,
     life: u64,
     paused: bool,
-    /// When it started, or took in last what had waited in its socket.
+    /// When the node started, or last resumed and read its socket's backlog.
     resumed: Mono,
     socket: VecDeque<(usize, SocketAddr, Vec<u8>)>,
     ends: BTreeMap<NodeId, End>,
     counts: BTreeMap<NodeId, u64>,
 }
 
-/// A datagram under way.
+/// A datagram in flight.
 struct Flight {
     from: NodeId,
     to: NodeId,
@@ -61,10 +61,10 @@ struct World {
     random: SeededRandom,
     paths: usize,
     net: Datagrams,
-    /// After so many of a thousand datagrams an enemy without the key, who listens, sends one.
+    /// The number of datagrams, per thousand sent, that an eavesdropper without the key injects.
     enemy: u64,
     nodes: BTreeMap<NodeId, Node>,
-    /// When a path was repaired last.
+    /// When a path was last repaired.
     healed: Mono,
     recorded: VecDeque<Vec<u8>>,
     trace: Trace,
@@ -103,7 +103,7 @@ impl World {
         self.time.now()
     }
 
-    /// Of somebody, a hash and numbers that tell it from anything else.
+    /// Adds an event to the trace, with the node's ID and numbers that encode `bytes` uniquely.
     fn note(&mut self, what: &'static str, id: NodeId, bytes: &[u8]) {
         let words = bytes.chunks(8).map(|c| c.iter().fold(c.len() as u64, |n, b| n << 8 | u64::from(*b)));
         let numbers: Vec<u64> = std::iter::once(u64::from(id.0)).chain(words).collect();
@@ -178,7 +178,8 @@ impl World {
         if arrivals.is_empty() {
             return;
         }
-        // What was lost is not recorded: an enemy who delivers it is a slow network, and keeps an association alive.
+        // Lost datagrams are not recorded. An attacker who delivered them would act as a slow network and keep the association
+        // alive.
         if self.enemy > 0 {
             self.recorded.push_back(bytes.clone());
             if self.recorded.len() > 300 {
@@ -193,7 +194,7 @@ impl World {
         }
     }
 
-    /// Somebody without the key sends something.
+    /// Injects a replayed or corrupted datagram, as an attacker without the key could.
     fn attack(&mut self) {
         let at = self.random.below(self.recorded.len() as u64) as usize;
         let mut bytes = self.recorded[at].clone();
@@ -298,8 +299,8 @@ impl World {
         }
     }
 
-    /// Whoever hears nothing knows it within the dead time, and the other end within some keepalives more: a good-bye may be
-    /// lost.
+    /// Checks that a node that receives nothing notices within the dead time. The other end gets a few more keepalives, because
+    /// the goodbye may be lost.
     fn check(&self) {
         for (&id, node) in &self.nodes {
             for (&peer, end) in node.ends.iter().filter(|_| !node.paused) {
@@ -426,7 +427,7 @@ impl World {
         }
     }
 
-    /// All run, nothing is cut: all are connected, and all that is said arrives.
+    /// Starts all nodes and repairs all paths, then checks that all nodes connect and that every message arrives.
     fn heal(&mut self) {
         self.net.restore();
         for id in self.ids() {
@@ -434,7 +435,7 @@ impl World {
                 self.start(id);
             }
         }
-        // Where one of its five datagrams is lost, a handshake begins anew up to four keepalives later.
+        // If one of a handshake's five datagrams is lost, the handshake restarts up to four keepalives later.
         let dead_times = if self.net.weather.lost == 0 { 2 } else { 10 };
         self.run(dead_times * DEADTIME);
         let ids = self.ids();
@@ -475,7 +476,7 @@ fn play(seed: u64) -> (u64, u64) {
 
 #[test]
 fn messages_come_once_and_in_order_whatever_happens() {
-    // SEEDS=10000 runs for some minutes.
+    // SEEDS=10000 takes a few minutes.
     let mut delivered = 0;
     each_seed(200, |seed| delivered += play(seed).1);
     assert!(delivered > 50 * seeds(200).count() as u64, "only {delivered} messages arrived");

@@ -1,4 +1,4 @@
-//! ipvsadm against a daemon that is played. What it has to say call by call, `interop::lvs` learns from the stock one.
+//! Tests of ipvsadm against a mock daemon. `interop::lvs` compares its output, call by call, with that of the stock ipvsadm.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 use tool::Terminal;
 
-/// Has a table and connections that never change, and no service with the mark 9.
+/// A mock daemon with a fixed table and fixed connections. It has no service with firewall mark 9.
 #[derive(Default)]
 struct Played {
     table: TableView,

@@ -1,4 +1,4 @@
-//! The thread over real sockets, between network namespaces of its own. Needs root.
+//! Tests of the handover thread over real sockets, in private network namespaces. They need root.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
@@ -73,7 +73,7 @@ fn table() -> Arc<Mutex<Table>> {
     Arc::new(Mutex::new(table))
 }
 
-/// Where a client's packet goes.
+/// Sends a client's packet through the table and returns its destination.
 fn send(table: &Mutex<Table>, client: u32) -> SocketAddr {
     let source = ((0x0b00_0000 + client).to_be_bytes(), 999).into();
     let tuple = Tuple { protocol: Protocol::Udp, source, destination: address("192.0.2.1:53") };
@@ -88,7 +88,7 @@ fn entries(table: &Mutex<Table>) -> u32 {
     table.lock().unwrap().path().entries as u32
 }
 
-/// `ENTRIES=1000000` for a large table.
+/// Set `ENTRIES=1000000` to test a large table.
 fn hands_over(reaches: &[Reach; 2], key: Option<&[u8]>) {
     let count = std::env::var("ENTRIES").map_or(20_000, |count| count.parse().unwrap());
     let (hosts, tables) = (hosts(), [table(), table()]);

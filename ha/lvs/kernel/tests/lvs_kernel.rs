@@ -1,4 +1,4 @@
-//! What needs no ip_vs. The plane itself is tried in `interop::lvs`.
+//! Tests that do not need ip_vs. `interop::lvs` tests the data plane itself.
 #![allow(clippy::unwrap_used)]
 
 use lvs_model::*;

@@ -1,4 +1,4 @@
-//! Routers and the kernel. Each test has network namespaces of its own, and needs root.
+//! Tests of VRRP routers with the real kernel. Each test has its own network namespaces and needs root.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
@@ -23,7 +23,7 @@ fn ip(words: &str) -> String {
     String::from_utf8(said.stdout).unwrap()
 }
 
-/// Two machines with a cable between their `eth0`; this thread is on the first.
+/// Creates two hosts whose `eth0` interfaces are connected, and moves this thread into the first.
 fn machines() -> [Namespace; 2] {
     let both = ["first", "second"].map(|label| Namespace::new(label).unwrap());
     both[0].connect("eth0", &both[1], "eth0", "").unwrap();

@@ -1,4 +1,4 @@
-//! Each rule by itself.
+//! Tests of each fencing rule in isolation.
 
 mod cluster;
 mod operator;
@@ -24,7 +24,7 @@ fn a_lost_member_is_fenced_once_by_the_lowest() {
     assert_eq!(text, r#"{"agent": "fence_ipmilan", "login": "root", "nodename": "web3"}"#);
     assert!(c.fenced().is_empty() && !c.at(2).is_settled());
     assert!(c.state(1).contains("3: waits for ipmi, 60 s at most: web1, m0 (ipmi)"), "{}", c.state(1));
-    // What proves it is on its way: nobody asks again meanwhile.
+    // While the proof of fencing is in flight, no node runs a device again.
     c.held = true;
     c.answer(&run, Ok(()));
     let on = c.run();
@@ -75,7 +75,7 @@ fn methods_come_in_order_and_a_timeout_is_a_failure() {
     c.pass(1);
     let third = c.run();
     assert_eq!(third.device, "san");
-    // What was given up works in the end, and ends it once.
+    // The request that timed out succeeds late, and completes the fencing exactly once.
     c.answer(&first, Ok(()));
     assert_eq!(c.fenced(), [(1, 3), (2, 3)]);
     c.answer(&third, Ok(()));
@@ -178,7 +178,7 @@ fn nothing_is_begun_without_quorum_and_what_ran_is_unknown() {
     c.pass(100);
     assert_eq!(c.run().verb, Verb::On, "what may be off is not left so");
     assert!(c.state(1).contains("waits for quorum"));
-    // It worked, and says so before there is a quorum again: that is heard by all then.
+    // The device reports success before quorum returns. All members learn of it once quorum is back.
     c.held = true;
     c.answer(&run, Ok(()));
     assert!(c.fenced().is_empty());
@@ -204,7 +204,7 @@ fn where_others_bring_the_quorum_back_the_rest_may_come_too() {
     let mut conf = conf(5, &[&["ipmi"]]);
     conf.fence_daemon.post_join_delay = 6;
     let mut c = Cluster::whole(conf);
-    // Two, two and one; then three of them meet, and a moment later all.
+    // The cluster splits into partitions of two, two and one. Three nodes then reconnect, and more follow shortly after.
     c.view(false, &[(1, ON), (2, ON)]);
     c.start(3);
     c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
@@ -214,7 +214,7 @@ fn where_others_bring_the_quorum_back_the_rest_may_come_too() {
     c.view(true, &[(1, ON), (2, ON), (3, ON), (4, NEW)]);
     assert!(c.runs.is_empty(), "{:?}", c.runs);
     assert!(c.at(1).is_usable(NodeId(4)));
-    // It does not wait for ever, and not for one that was there and dies.
+    // The wait is bounded, and does not apply to a node that rejoined and then fails.
     c.pass(2);
     assert_eq!(c.run().node, 5);
     c.view(true, &[(1, ON), (2, ON), (3, ON)]);
@@ -230,7 +230,7 @@ fn who_comes_back_in_time_is_spared() {
     c.pass(19);
     assert!(c.runs.is_empty() && c.state(1).contains("post_fail_delay"));
     c.start(3);
-    // It is in the view, and has not said yet which life it is.
+    // The node is in the view, but has not yet announced its incarnation.
     c.held = true;
     c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
     c.pass(5);
@@ -361,7 +361,7 @@ fn a_node_is_fenced_by_hand() {
     c.answer(&run, Ok(()));
     assert!(c.said.contains(&(2, Output::Evicted)));
     assert_eq!(c.fenced().len(), 3);
-    // It gives everything up and comes back.
+    // The node discards its state and rejoins.
     c.view(true, &[(1, ON), (2, NEW), (3, ON)]);
     assert!(c.runs.is_empty() && c.at(1).is_usable(NodeId(2)));
     c.view(true, &[(1, ON)]);
@@ -416,7 +416,7 @@ fn a_drill_asks_everything_and_hurts_nobody() {
     assert!(c.fenced().is_empty());
 }
 
-/// Whatever a member sends, nothing panics, and nothing grows without bound.
+/// No message from a member causes a panic or unbounded growth.
 #[test]
 fn messages_are_hostile() {
     let mut random = SeededRandom::new(7);

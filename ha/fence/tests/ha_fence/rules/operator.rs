@@ -1,4 +1,4 @@
-//! What an operator does to a running cluster: confirming, fencing a stopped node, and adding devices.
+//! Tests of operator actions on a running cluster: acknowledging a fence, fencing a stopped node, and adding devices.
 
 use base::NodeId;
 use ha_conf::{ClusterConf, Quorumd};
@@ -69,7 +69,7 @@ fn members_register_when_reservations_are_added() {
     assert_eq!(c.run().verb, Verb::Off);
 }
 
-/// Node 3 is fenced and unfenced by `scsi`, a device with its parameters.
+/// Builds a configuration in which node 3 is fenced and unfenced by `scsi`, a device name with its parameters.
 fn with_device_of_node_3(version: u64, scsi: &str) -> ClusterConf {
     let mut conf = ClusterConf { version, ..with_reservations() };
     conf.devices.insert("renamed".into(), conf.devices["scsi"].clone());

@@ -1,11 +1,11 @@
-//! Switches that turn nodes off and on, and may do so late.
+//! Tests of power switches, including switches that act late.
 
 use base::NodeId;
 use plinth_ha_fence::Verb;
 
 use super::cluster::{Cluster, NEW, ON, conf};
 
-/// The node would come back, and be let in, before the switch turns it off.
+/// Without the wait, the node could return and be admitted before the switch turns it off.
 #[test]
 fn a_late_success_waits_for_the_switch_that_was_asked_since() {
     for answers in [true, false] {
@@ -41,14 +41,14 @@ fn two_supplies_go_off_before_one_comes_on() {
     }
     let run = c.run();
     assert_eq!((run.device.as_str(), run.verb), ("apc2", Verb::On));
-    // Another one turns it on where this one dies.
+    // If the fencing node dies, another node turns the victim back on.
     c.view(true, &[(2, ON), (3, NEW)]);
     let runs: Vec<_> = c.runs.drain(..).map(|r| (r.by, r.device, r.verb, r.node)).collect();
     assert!(runs.contains(&(2, "apc1".into(), Verb::On, 3)), "{runs:?}");
 }
 
-/// Others may fence the node meanwhile: were the first supply on again as the second one goes off, it would run on, and count
-/// as fenced.
+/// Other nodes may be fencing the same victim. If the first supply came back on just as the second went off, the victim would
+/// keep running but count as fenced.
 #[test]
 fn without_quorum_no_supply_of_several_comes_on() {
     let mut c = Cluster::whole(conf(3, &[&["apc1 port=3", "apc2 port=3"]]));
@@ -60,7 +60,7 @@ fn without_quorum_no_supply_of_several_comes_on() {
     c.answer(&second, Ok(()));
     c.pass(100);
     assert!(c.runs.is_empty(), "{:?}", c.runs);
-    // The others have fenced it, and are back.
+    // The other nodes have fenced the victim and have rejoined.
     c.start(2);
     c.start(3);
     c.view(true, &[(1, ON), (2, NEW), (3, NEW)]);
@@ -118,7 +118,7 @@ fn who_comes_back_is_not_let_in_while_a_switch_may_still_turn_it_off() {
         let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
         c.view(true, &[(1, ON), (2, ON)]);
         let run = c.run();
-        // There is no quorum for a moment, and it comes back without state meanwhile.
+        // Quorum is lost briefly, and the victim returns without state in the meantime.
         c.start(3);
         c.view(false, &[(1, ON), (2, ON), (3, NEW)]);
         c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
@@ -135,7 +135,7 @@ fn who_comes_back_is_not_let_in_while_a_switch_may_still_turn_it_off() {
     }
 }
 
-/// The same where a third node fences it.
+/// A node that was powered off is powered on again, even if a third node completes the fencing.
 #[test]
 fn what_one_had_turned_off_comes_on_again_though_another_fences_it() {
     let mut c = Cluster::whole(conf(4, &[&["san"], &["ipmi"]]));
@@ -144,7 +144,7 @@ fn what_one_had_turned_off_comes_on_again_though_another_fences_it() {
     c.answer(&san, Err("no route to host"));
     let power = c.run();
     assert_eq!((power.by, power.device.as_str()), (1, "ipmi"));
-    // ClusterNode 1 is lost as well, and both come back in new lives.
+    // Node 1 fails too, and both nodes return as new incarnations.
     let asker = c.nodes.remove(&NodeId(1)).unwrap();
     c.view(true, &[(2, ON), (3, ON)]);
     for _ in 0..2 {
@@ -156,7 +156,7 @@ fn what_one_had_turned_off_comes_on_again_though_another_fences_it() {
     c.start(4);
     c.view(true, &[(1, NEW), (2, ON), (3, ON), (4, NEW)]);
     assert!(c.at(2).is_usable(NodeId(4)) && c.runs.is_empty(), "{:?}", c.runs);
-    // Now the switch does it, and the lowest of the others sees that the node is gone.
+    // The switch acts only now, and the lowest remaining node sees that node 4 is gone.
     c.view(true, &[(1, ON), (2, ON), (3, ON)]);
     c.answer(&power, Ok(()));
     while let Some(run) = c.runs.pop() {
@@ -173,7 +173,7 @@ fn who_is_turned_on_again_and_does_not_come_is_fenced() {
     let mut c = Cluster::whole(conf(4, &[&["apc1", "apc2"]]));
     c.view(true, &[(1, ON), (2, ON), (3, ON)]);
     let off = c.run();
-    // Nobody knows anything any more.
+    // All members have lost their state.
     c.start(2);
     c.start(3);
     c.view(true, &[(1, NEW), (2, NEW), (3, NEW)]);
@@ -181,6 +181,6 @@ fn who_is_turned_on_again_and_does_not_come_is_fenced() {
     let on = c.run();
     assert_eq!((on.verb, on.node), (Verb::On, 4));
     c.pass(70);
-    // It may have come where nobody sees it.
+    // The node may have booted into a partition that the others cannot see.
     assert!(c.runs.iter().any(|run| (run.verb, run.node) == (Verb::Off, 4)), "{:?}", c.runs);
 }

@@ -1,4 +1,4 @@
-//! Two nodes, of which one is alone.
+//! Tests of a two-node cluster in which one node is alone.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use plinth_ha_fence::{Alone, Member, Output, Standing, Verb, View};
 
 use super::cluster::{Cluster, NEW, ON, Run, conf, device};
 
-/// Lets a node of two do what it wants while it is alone.
+/// Processes node 1's output while it is alone.
 fn alone(c: &mut Cluster) {
     let cx = c.cx();
     while let Some(output) = c.at(1).poll_output() {
@@ -23,7 +23,7 @@ fn alone(c: &mut Cluster) {
     }
 }
 
-/// ClusterNode 1 has lost that life of node 2.
+/// Starts a fence race: node 1 has lost contact with incarnation `life` of node 2.
 fn race(c: &mut Cluster, life: u64) {
     c.epoch += 1;
     let member = Member { id: NodeId(1), incarnation: Incarnation(1), standing: ON };
@@ -46,7 +46,7 @@ fn answer_alone(c: &mut Cluster, run: &Run, result: Result<(), &str>) {
     alone(c);
 }
 
-/// The second of two nodes is turned off by a switch that was asked before it came back, and is fenced by the storage then.
+/// Node 2 of two is turned off by a switch request that predates its return, and is then fenced by the storage.
 fn turned_off_too_late(restarts: bool) {
     let mut c = Cluster::whole(conf(2, &[&["san"], &["ipmi"]]));
     race(&mut c, 1);
@@ -54,7 +54,7 @@ fn turned_off_too_late(restarts: bool) {
     answer_alone(&mut c, &san, Err("no route to host"));
     let power = c.run();
     assert_eq!((power.device.as_str(), power.verb), ("ipmi", Verb::Off));
-    // They meet again, the second one without state, before the switch has done it.
+    // The nodes reconnect, node 2 without state, before the switch acts.
     c.view(true, &[(1, ON), (2, if restarts { ON } else { Standing::Stale })]);
     if restarts {
         c.start(2);
@@ -76,7 +76,8 @@ fn who_was_turned_off_too_late_comes_on_again_however_it_is_fenced() {
     turned_off_too_late(false);
 }
 
-/// As above, and the one that asked the switch was fenced itself meanwhile, and comes back knowing nothing.
+/// Like the previous test, but the node that sent the switch request was itself fenced in the meantime, and returns without
+/// state.
 #[test]
 fn who_gave_up_its_state_still_turns_on_what_it_had_turned_off() {
     let mut c = Cluster::whole(conf(2, &[&["san"], &["ipmi"]]));
@@ -132,12 +133,12 @@ fn who_stood_still_lets_the_other_one_go_first() {
             is_asked
         })
     };
-    // However long both stood still, one is first.
+    // However long both nodes were paused, one of them goes first.
     assert_eq!([waits(1, 0), waits(2, 0)], [Some(5), Some(10)]);
     assert_eq!([waits(1, 6), waits(2, 6)], [Some(0), Some(5)], "it has been awake for long");
 }
 
-/// ClusterNode 1 does not find node 2, and has not since it started.
+/// Tells node 1 that it has not seen node 2 since startup.
 fn see_nobody(c: &mut Cluster, patience: Option<u64>) {
     c.epoch += 1;
     let member = Member { id: NodeId(1), incarnation: Incarnation(1), standing: NEW };
@@ -168,7 +169,7 @@ fn start_alone_by(conf: ClusterConf, patience: Option<u64>) -> Cluster {
 
 #[test]
 fn who_starts_alone_turns_the_other_one_off_once() {
-    // The storage would refuse it, and leave it its quorum.
+    // Storage fencing would cut node 2 off, but would leave it quorate.
     let mut c = start_alone(&[&["san"], &["ipmi"]], Some(20));
     c.pass(10);
     see_nobody(&mut c, Some(20));
@@ -198,7 +199,7 @@ fn a_person_lets_it_go_on_where_it_may_not_fence() {
     ];
     for (patience, method, why) in cases {
         let mut conf = conf(2, &[method]);
-        // A port of a switch, which lets it in again.
+        // This device is a network switch port, which unfences the node again.
         conf.nodes[1].unfence = vec![device("apc2")];
         let mut c = start_alone_by(conf, patience);
         c.pass(600);

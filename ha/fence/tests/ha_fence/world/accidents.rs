@@ -1,4 +1,4 @@
-//! What goes wrong, and what people do about it.
+//! Random failures and operator actions.
 
 use base::{Entropy, NodeId};
 use world::Dice;
@@ -34,7 +34,7 @@ impl World {
         }
     }
 
-    /// Somebody does something by hand, on one node about another.
+    /// Runs a random operator action on node `at` that concerns `node`.
     fn person(&mut self, at: Option<NodeId>, node: NodeId) {
         let (cx, off) = (self.cx(), self.nodes[&node].machine.is_none());
         let choice = self.random.below(4);
@@ -57,7 +57,7 @@ impl World {
             self.stuck.insert(node);
         }
         if choice == 2 {
-            // It has given up everything, whether or not it lives to hear that the others know.
+            // The node has released everything, whether or not it survives to see the others' acknowledgement.
             self.gave_up_all(at);
         }
         self.outputs(at);

@@ -1,4 +1,4 @@
-//! What fences, and whether it was right to.
+//! Simulated fence devices, and checks that each fence was justified.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,7 @@ pub enum Mood {
     Works,
     Fails,
     Hangs,
-    /// It does it, and says so when nobody waits any more.
+    /// The device acts, but replies only after the timeout.
     Late,
 }
 
@@ -27,7 +27,7 @@ fn device(name: &str, pairs: &[(&str, &str)]) -> MethodDevice {
     MethodDevice { name: name.into(), parameters: parameters(pairs) }
 }
 
-/// One of three kinds of clusters: fenced by the storage and then by power, by two supplies, by one.
+/// Builds one of three kinds of cluster: fenced by storage and then by power, by two power supplies, or by one.
 pub fn conf(n: u32, kind: u64) -> ClusterConf {
     let mut devices = BTreeMap::from([("san".to_owned(), parameters(&[("agent", "fence_plinth")]))]);
     for supply in ["a", "b"] {
@@ -101,7 +101,7 @@ impl World {
             Mood::Hangs => {}
         }
         if refused {
-            // So it learns that others went on without it, even where none of them is left.
+            // The refusal tells the node that the others continued without it, even if none of them is left.
             self.give_up(by, false);
         }
         if on && device != "san" && mood != Mood::Works {
@@ -118,7 +118,7 @@ impl World {
         }
     }
 
-    /// Nobody shoots a node that is well and in the same view, as far as one can know.
+    /// Checks that a node does not fence a peer that, as far as it can know, is healthy and in the same view.
     fn is_deserved(&mut self, by: NodeId, node: NodeId, device: &str) {
         self.shots += 1;
         let view = self.nodes[&by].view.as_ref();
@@ -161,7 +161,7 @@ impl World {
         let victim = &self.nodes[&node];
         let refused = self.refused.get(&node).copied().unwrap_or(0);
         let dangerous = victim.dangerous.filter(|e| e.0 > refused);
-        // The life that is meant, or one that nobody saw: not one that was let in later.
+        // Consider the targeted incarnation or one that no member saw, but not one that was admitted later.
         let meant = dangerous.filter(|&e| incarnation.is_none() || e <= epoch);
         let known = self.nodes.values().any(|n| n.fenced.contains(&(node, epoch)));
         assert!(known || meant.is_none(), "{at}: {node} counts as fenced, and can still write");

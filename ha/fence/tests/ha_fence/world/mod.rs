@@ -1,5 +1,5 @@
-//! Members with one ordered group, and devices that work, fail, hang and answer late: who is fenced is fenced with proof, by
-//! agreement, once, and everybody who has to be is in the end.
+//! A simulation of members in one ordered group, with devices that work, fail, hang or reply late. It checks that each fence has
+//! proof, is agreed by all members and happens once, and that every node that needs fencing is eventually fenced.
 
 mod accidents;
 mod devices;
@@ -19,17 +19,17 @@ use devices::{Mood, conf};
 const MS: Duration = Duration::from_millis(1);
 const S: Duration = Duration::from_secs(1);
 
-/// A fault in the wiring around the machine: each of them has to be found.
+/// A deliberate fault in the state machine's environment. The simulation must detect each one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     None,
-    /// A device that was given up counts as one that worked.
+    /// A device timeout is treated as success.
     TimeoutIsSuccess,
-    /// A side without quorum is told that it has it.
+    /// A partition without quorum is told that it has quorum.
     EverybodyQuorate,
-    /// One member hears the broadcasts in another order.
+    /// One member receives the broadcasts in a different order.
     Disorder,
-    /// A node that was stale comes back without giving anything up.
+    /// A stale node rejoins without discarding its state.
     KeepsState,
     /// Some broadcasts are lost.
     DropsBroadcasts,
@@ -40,25 +40,25 @@ enum Entry {
     Interrupted,
     View(View),
     Group(Vec<NodeId>),
-    /// Its number, who said it, what.
+    /// A broadcast: its sequence number, its sender and its payload.
     Word(u64, NodeId, Vec<u8>),
 }
 
 enum What {
     /// A node handles the next entry of its inbox.
     Handle(NodeId, u64),
-    /// Views follow what is reachable.
+    /// Views are updated to match reachability.
     Reform,
-    /// The next broadcast of a node gets its place.
+    /// A node's next broadcast is assigned its position in the total order.
     Order(NodeId, u64),
-    /// A device does it.
+    /// A device's action takes effect.
     Effect {
         device: String,
         node: NodeId,
         on: bool,
         epoch: u64,
     },
-    /// A device answers.
+    /// A device replies.
     Answer {
         to: NodeId,
         life: u64,
@@ -66,26 +66,26 @@ enum What {
         result: Result<(), String>,
     },
     Boot(NodeId),
-    /// A node writes; where it is refused, it learns that it was fenced.
+    /// A node writes to storage. If the write is refused, the node learns that it was fenced.
     Write(NodeId),
 }
 
 struct Node {
     machine: Option<Fence>,
     life: u64,
-    /// Both of its supplies.
+    /// Whether each of the two power supplies is on.
     power: [bool; 2],
-    /// What its management controller says.
+    /// The power state set by the management controller.
     chassis: bool,
-    /// The quorate view whose state it holds.
+    /// The epoch of the quorate view whose state the node holds.
     held: Option<Epoch>,
     inbox: VecDeque<Entry>,
-    /// Broadcasts that have no place yet; none: it joins the group.
+    /// Broadcasts that are not yet ordered. `None` is a request to join the group.
     pending: VecDeque<Option<Vec<u8>>>,
     side: u32,
-    /// It was let in, in the life that came then, and has given nothing up since.
+    /// The epoch at which the node was admitted, if it has not released its resources since and so may still write.
     dangerous: Option<Epoch>,
-    /// The latest view that it was given.
+    /// The latest view delivered to the node.
     view: Option<View>,
     fenced: BTreeSet<(NodeId, Epoch)>,
 }
@@ -105,29 +105,29 @@ struct World {
     nodes: BTreeMap<NodeId, Node>,
     epoch: u64,
     words: u64,
-    /// Quorate views, and who is in the group there.
+    /// The quorate views, each with the members of its group.
     quorate: BTreeMap<Epoch, (View, BTreeSet<NodeId>)>,
     moods: BTreeMap<String, Mood>,
-    /// The storage: the last life that it refuses.
+    /// For each node, the epoch of the latest incarnation that the storage refuses.
     refused: BTreeMap<NodeId, u64>,
-    /// What all know after each word.
+    /// The state that all members must agree on after each broadcast.
     known: BTreeMap<u64, (Vec<Record>, Vec<bool>)>,
-    /// Lives that a device, or a person who looked, made harmless.
+    /// The incarnations that were fenced by a device or confirmed off by an operator.
     proven: BTreeSet<(NodeId, u64)>,
-    /// When lives were let in; those that ended cleanly are taken out again.
+    /// The admitted incarnations, by epoch of admission. Those that end cleanly are removed.
     let_in: BTreeSet<(NodeId, Epoch)>,
     ended: BTreeSet<(NodeId, Epoch)>,
-    /// The last time that nobody was left who knew anything.
+    /// The latest epoch at which no member retained any state.
     forgotten: Epoch,
-    /// When the present view came.
+    /// When the current view was installed.
     formed: Mono,
-    /// Whom a person wants to be fenced.
+    /// The nodes that an operator has asked to fence.
     asked: BTreeSet<NodeId>,
     shots: u32,
     fenced: u32,
-    /// Whom a switch turned off, and which lives had asked for that.
+    /// The nodes that a switch turned off, each with the incarnations that requested it.
     off: BTreeMap<NodeId, Vec<(NodeId, u64)>>,
-    /// A switch did not turn them on when it was asked, or a person has to.
+    /// The nodes that a switch failed to turn on, or that an operator must turn on.
     stuck: BTreeSet<NodeId>,
 }
 
@@ -191,7 +191,7 @@ impl World {
         Cx { now: self.time.now(), unix: self.time.now().as_nanos() / 1_000_000_000 }
     }
 
-    /// It happens soon, and within that time.
+    /// Schedules an event after a random delay of at most `time`.
     fn within(&mut self, time: Duration, what: What) {
         self.time.after(self.random.time(Duration::ZERO, time), what);
     }
@@ -259,7 +259,7 @@ impl World {
         self.outputs(id);
     }
 
-    /// A node gives up all that it does, and comes back with nothing.
+    /// Makes a node release everything and rejoin without state.
     fn give_up(&mut self, id: NodeId, keeps: bool) {
         let node = self.node(id);
         (node.held, node.inbox) = (None, VecDeque::new());
@@ -267,12 +267,12 @@ impl World {
         if !keeps {
             node.dangerous = None;
         }
-        // It does not take part any more until the next view.
+        // The node takes no further part until the next view.
         node.view = None;
         self.changed();
     }
 
-    /// Who knows what is known knows the same after the same word.
+    /// Checks that all members that have the shared state agree on it after the same broadcast.
     fn compare(&mut self, id: NodeId, number: u64) {
         let machine = self.nodes[&id].machine.as_ref().unwrap();
         let usable: Vec<bool> = self.ids().iter().map(|&n| machine.is_usable(n)).collect();
@@ -384,7 +384,7 @@ fn play(n: u32, seed: u64, fault: Fault) -> World {
         world.run(pause);
         world.accident();
     }
-    // Devices work again, the network is whole; whoever is down stays down, and is a victim for good where it was lost.
+    // Repair the devices and the network. Nodes that are still down stay down, and those that failed remain victims permanently.
     world.moods.clear();
     world.heal();
     for id in world.ids() {
@@ -444,7 +444,7 @@ fn clusters_fence_with_proof() {
     assert!(seeds == 1 || (shots > seeds && fenced > seeds), "{shots} shots, {fenced} fenced");
 }
 
-/// Both sides of two nodes are quorate when they lose each other.
+/// In a two-node cluster, both partitions are quorate after they lose contact.
 #[test]
 fn of_two_nodes_one_is_left() {
     for seed in 1..200 {

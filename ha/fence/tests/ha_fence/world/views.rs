@@ -1,4 +1,4 @@
-//! Views follow what is reachable, and within them there is one order for all that is said.
+//! A model of membership: views follow reachability, and broadcasts are totally ordered within a view.
 
 use std::collections::BTreeSet;
 
@@ -9,13 +9,13 @@ use world::Dice;
 use super::{Entry, Fault, MS, What, World};
 
 impl World {
-    /// Somebody came, went, or is reached by others: views follow a little later.
+    /// Schedules new views shortly after a node starts or stops, or reachability changes.
     pub fn changed(&mut self) {
         let after = self.random.time(20 * MS, 900 * MS);
         self.time.after(after, What::Reform);
     }
 
-    /// Gives each side that has no fitting view another one.
+    /// Installs a new view for each partition whose view is out of date.
     pub fn reform(&mut self) {
         let sides: BTreeSet<u32> = self.running().iter().map(|id| self.nodes[id].side).collect();
         for side in sides {
@@ -37,7 +37,7 @@ impl World {
             if !(same && here.iter().all(fits)) {
                 self.install(&here);
             }
-            // Also where all is as before: what was said while they did not hear each other is said again.
+            // Resend even if the view is unchanged, because broadcasts made while the nodes were disconnected are still pending.
             self.resend(&here);
         }
     }
@@ -67,7 +67,7 @@ impl World {
         let active: Vec<NodeId> =
             members.iter().filter(|m| m.standing != Standing::Stale).map(|m| m.id).collect();
         let n = self.nodes.len();
-        // Two nodes go on alone, but do not start alone (two_node implies wait_for_all).
+        // A node of a two-node cluster may continue alone, but may not start alone (two_node implies wait_for_all).
         let goes_on = members.iter().any(|m| m.standing == Standing::Continuing);
         let quorate = active.len() * 2 > n || (n == 2 && goes_on);
         let before = latest.map(|e| self.quorate[&e].clone());
@@ -97,7 +97,7 @@ impl World {
         self.formed = self.time.now();
         if quorate {
             let knows = |id: &NodeId| continues(id) && self.nodes[id].dangerous.is_some();
-            // Those that others went on without do not know of them, when they come back alone.
+            // Nodes that were left behind and later form a view on their own know nothing of the views that they missed.
             let behind = latest != self.quorate.keys().next_back().copied();
             if behind || !active.iter().any(knows) {
                 self.forgotten = epoch;
@@ -106,7 +106,7 @@ impl World {
         }
     }
 
-    /// The next broadcast of a node gets its place, if nothing has changed.
+    /// Orders and delivers a node's next broadcast, if its view is still current.
     pub fn place(&mut self, id: NodeId) {
         let Some(view) = self.nodes[&id].view.clone().filter(|v| v.quorate) else { return };
         let in_it = |m: &Member| {

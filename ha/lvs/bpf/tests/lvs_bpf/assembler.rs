@@ -1,4 +1,4 @@
-//! What is assembled does what it says.
+//! Tests that assembled programs behave as written.
 
 use plinth_lvs_bpf::asm::{Asm, Operand, R0, R1, R2, R3, R6, STACK};
 use plinth_lvs_bpf::sys::{Kind, Program};

@@ -1,4 +1,5 @@
-//! The programs against `lvs_table` and `lvs_packet`: the same changes and packets give the same verdicts, bytes, counts and entries.
+//! Differential tests of the BPF programs against `lvs_table` and `lvs_packet`. The same changes and packets must produce the
+//! same verdicts, bytes, counters and entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -22,8 +23,8 @@ const ROUTER: [u8; 6] = [2, 0, 0, 0, 0, 0xfe];
 const SYN: u8 = TcpFlags::SYN;
 const ACK: u8 = TcpFlags::ACK;
 
-/// A director whose clients are behind a router at `front`. Servers 1 to 8 are at `back`, 9 never answers there, and the others are
-/// behind 1.
+/// Creates a director whose clients are behind a router on `front`. Servers 1 to 8 are on `back`, server 9 never responds there,
+/// and all other servers are routed through server 1.
 pub fn director() -> Net {
     let net = Net::new();
     net.sh("for side in front:1 back:2; do name=${side%:*} n=${side#*:}
@@ -61,7 +62,8 @@ pub fn frame(packet: &[u8]) -> Vec<u8> {
     [&[0; 6], &ROUTER[..], kind, packet].concat()
 }
 
-/// What leaves, or whether it was dropped.
+/// Runs the program on a frame. Returns the forwarded frame, `Err(true)` if it was dropped, or `Err(false)` if it was passed to
+/// the kernel.
 pub fn run(plane: &mut Accelerator, hook: Kind, frame: &[u8], now: Mono) -> Result<Vec<u8>, bool> {
     let mut out = vec![0; 2048];
     let run = plane.rehearse(hook, frame, &mut out, 1, now).unwrap();
@@ -94,11 +96,11 @@ impl Ways for Back {
     }
 }
 
-/// The table's verdicts, with the sources of full NAT that the program has drawn.
+/// The table's verdicts, but with the full NAT source addresses that the program chose.
 struct Oracle<'a> {
     table: &'a mut Table,
     plane: &'a mut Accelerator,
-    /// For a reply under full NAT: as the table knows it.
+    /// The packet's tuple as the table knows it, which differs for a reply under full NAT.
     tuple: Tuple,
 }
 
@@ -125,18 +127,18 @@ struct Pair {
     now: Mono,
     keys: Vec<ServiceKey>,
     scheduler: Scheduler,
-    /// Of clients' last packets.
+    /// The tuples of the most recent client packets.
     recent: Vec<Tuple>,
-    /// What the programs have sent on themselves.
+    /// The number of packets that the programs forwarded themselves.
     fast: usize,
 }
 
-/// Each plane draws the sources of full NAT for itself.
+/// Masks the full NAT source addresses, because each data plane chooses them independently.
 fn without_local(all: Vec<Connection>) -> Vec<Connection> {
     all.into_iter().map(|one| Connection { local: one.local.map(|_| one.server), ..one }).collect()
 }
 
-/// An outer header's identification is drawn, too.
+/// Clears the outer IP header's identification field, which is also random.
 fn without_id(mut packet: Vec<u8>) -> Vec<u8> {
     if packet[0] == 0x45 && packet[12..16] == [10, 2, 0, 254] {
         let header = packet[..20].to_vec();
@@ -183,7 +185,7 @@ impl Pair {
         let service = Service {
             flags: SchedulerFlags { fallback: self.one_in(2), port: self.one_in(2), third: self.one_in(2) },
             persistence: self.one_in(4).then_some(persistence),
-            // Its source under full NAT would be gone before the test could ask for it.
+            // Under full NAT, a one-packet entry's source address would be gone before the test could query it.
             one_packet: key.port() == 53 && self.one_in(2),
             local_addresses: (0..self.below(3)).map(|n| ip(key.family(), 2, 200 + n as u8)).collect(),
             ..Service::new(key, scheduler)
@@ -191,7 +193,8 @@ impl Pair {
         self.both("set_service", |plane| plane.set_service(&service)).unwrap();
     }
 
-    /// No two services have the same server: of two connections with the same replies, the program serves the older one later.
+    /// Returns a random server that no other service shares. If two connections have the same reply tuple, the program serves the
+    /// older one only later.
     fn server(&mut self, key: ServiceKey) -> Server {
         let gue = |checksum| Forward::Tunnel(Tunnel::Gue { port: 6080, checksum });
         let gre = |checksum| Forward::Tunnel(Tunnel::Gre { checksum });
@@ -251,7 +254,7 @@ impl Pair {
         }
     }
 
-    /// Something of another director's: new, or about what is here.
+    /// Returns a connection as another director would report it: either a new one, or an update to an existing one.
     fn told(&mut self, service: ServiceKey, server: Server) -> Connection {
         let tuple = self.tuple(service);
         let state = self.pick(&[State::Established, State::FinWait, State::TimeWait]);
@@ -333,7 +336,7 @@ impl Pair {
         packet
     }
 
-    /// Cuts it, or changes a byte of its headers that is no part of its tuple.
+    /// Truncates the packet, or changes a header byte that is not part of its tuple.
     fn damage(&mut self, packet: &mut Vec<u8>) {
         let (before, ports_end) = if packet[0] >> 4 == 4 { (1..9, 24) } else { (1..6, 44) };
         match self.below(4) {
@@ -346,7 +349,7 @@ impl Pair {
         }
     }
 
-    /// A tuple as the program knows it and as the table does, and flags.
+    /// Returns the next packet's tuple as the program knows it and as the table knows it, and its TCP flags.
     fn next_packet(&mut self) -> ([Tuple; 2], u8) {
         if self.recent.is_empty() || self.one_in(3) {
             let key = self.key();
@@ -407,7 +410,7 @@ impl Pair {
         let what = format!("{hook:?} {tuple:?} {flags:#x} {packet:02x?}");
         let Ok(sent) = ran else { return assert_eq!(slowly.unwrap_or_default(), wanted, "{what}") };
         let [(Exit::To(next), wanted)] = &wanted[..] else { panic!("{what}: {wanted:?}") };
-        // Bytes behind the IP packet are link-layer padding, which the program may leave in the frame.
+        // Bytes after the IP packet are link-layer padding, which the program may leave in the frame.
         let padding = packet.len() - lvs_packet::Ip::parse(&packet).unwrap().bytes;
         let sent = &sent[..sent.len() - if sent.len() == 14 + wanted.len() { 0 } else { padding }];
         assert_eq!(without_id(sent[14..].to_vec()), without_id(wanted.clone()), "{what}");
@@ -417,12 +420,13 @@ impl Pair {
         self.fast += 1;
     }
 
-    /// To the next second and further, so that both have just looked at all that is due.
+    /// Advances time by whole seconds, so that both planes have just processed everything that is due.
     fn wait(&mut self) {
         let seconds = self.pick(&[8, 8, 8, 16, 64, 64, 400, 50_000]);
         self.now = Mono::from_nanos(self.now.as_nanos() + seconds * 1_000_000_000);
         let now = self.now;
-        // Whether a template is held depends on the order within a moment; the second call is for the tables of lblc.
+        // Whether a template is retained depends on the processing order within one instant. The second call is for lblc's
+        // tables.
         for _ in 0..2 {
             self.both("tend", |plane| plane.tend(now)).unwrap();
         }
@@ -494,7 +498,7 @@ fn pair(net: &Net, seed: u64) -> Pair {
     Pair { table, plane, random, now, keys, scheduler, recent: Vec::new(), fast: 0 }
 }
 
-/// `SEEDS=1000` for more, from `FIRST_SEED` on.
+/// Set `SEEDS=1000` to run more seeds, starting at `FIRST_SEED`.
 #[test]
 fn random_tables_and_packets_needs_root() {
     let number = |name, usual| std::env::var(name).map_or(usual, |text| text.parse().unwrap());

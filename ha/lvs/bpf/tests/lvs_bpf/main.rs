@@ -1,4 +1,4 @@
-//! The program in the kernel. Needs root, `ip` and `ethtool`.
+//! Tests of the BPF programs in the kernel. They need root, `ip` and `ethtool`.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 

@@ -4,7 +4,7 @@ use testkit::command::Run;
 use testkit::netns::Namespace;
 use testkit::wait::{DEFAULT_TIMEOUT, wait_for};
 
-/// One machine.
+/// A host, simulated by a network namespace.
 pub struct Net(Namespace);
 
 impl Net {
@@ -14,22 +14,22 @@ impl Net {
         net
     }
 
-    /// For `ip link set netns`.
+    /// The namespace's name, for `ip link set netns`.
     pub fn name(&self) -> &str {
         self.0.name()
     }
 
-    /// Does `work` in it. What that opens stays there.
+    /// Runs `work` inside the namespace. Sockets that it opens stay in the namespace.
     pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         self.0.inside(|| Ok(work())).unwrap()
     }
 
-    /// Waits until its addresses of IPv6 can be used.
+    /// Waits until the host's IPv6 addresses are usable.
     pub fn wait_for_addresses(&self) {
         wait_for("no tentative address", || self.sh("ip -6 address show tentative").trim().is_empty());
     }
 
-    /// What a script prints that must succeed.
+    /// Runs a script that must succeed, and returns its output.
     pub fn sh(&self, script: &str) -> String {
         let run = Run::new("sh").args(["-ec", script]).limit(DEFAULT_TIMEOUT);
         self.0.inside(|| run.success()).unwrap().stdout

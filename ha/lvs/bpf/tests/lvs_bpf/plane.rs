@@ -1,4 +1,5 @@
-//! What the programs leave alone, what other directors hear, and what the daemon follows.
+//! Tests of the packets that the programs pass on unchanged, the updates for other directors, and the network changes that the
+//! daemon tracks.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -30,7 +31,7 @@ fn segment(from: SocketAddr, to: SocketAddr, flags: u8) -> Vec<u8> {
     frame(&build::tcp(from, to, &Segment { flags, ..Segment::default() }))
 }
 
-/// 10.9.0.1:80 leads to 10.2.0.1:8080 by NAT.
+/// Adds the service 10.9.0.1:80, forwarded by NAT to 10.2.0.1:8080.
 fn serve(plane: &mut Accelerator, protocol: Protocol, persistence: Option<Persistence>) -> ServiceKey {
     let key = ServiceKey::Port { protocol, address: end(9, 1, 80) };
     plane.set_service(&Service { persistence, ..Service::new(key, Scheduler::Rr) }).unwrap();
@@ -82,7 +83,7 @@ fn what_is_odd_is_passed_unchanged_and_uncounted_needs_root() {
     let mut unfinished = good.clone();
     unfinished[50..52].copy_from_slice(&Sum::pseudo(client.ip(), service.ip(), 6, 20).folded().to_be_bytes());
     assert_eq!(run(&mut plane, Kind::Xdp, &unfinished, at(0)), Err(false));
-    // The large one has got its server, for the daemon to find.
+    // The oversized packet was assigned a server, which the daemon will look up.
     assert_eq!(plane.figures().unwrap()[0].counters, Counters { connections: 1, ..Counters::default() });
     assert!(run(&mut plane, Kind::Xdp, &good, at(0)).is_ok());
 }
@@ -152,7 +153,7 @@ fn many_connections_overflow_the_ring_and_are_walked_and_swept_in_pieces_needs_r
     assert_eq!(all.len(), COUNT as usize);
     (0..10).for_each(|_| plane.tend(at(400)).unwrap());
     assert_eq!((plane.path().entries, plane.figures().unwrap()[0].servers[0].inactive), (0, 0));
-    // These go round the end of the ring.
+    // These entries wrap around the end of the ring buffer.
     (0..5000).for_each(|n| send(&mut plane, n, 400).unwrap());
     let changes = plane.changes(at(400)).unwrap();
     let ports: Vec<u16> = changes.connections.iter().map(|one| one.tuple.source.port()).collect();
@@ -290,7 +291,7 @@ fn the_limits_are_reached_and_rows_are_used_again_needs_root() {
     assert!(refusal.0.contains("16384 services"), "{refusal}");
     run(&mut plane, Kind::Tc, &segment(end(7, 1, 1), end(9, 1, 16_384), TcpFlags::SYN), at(0)).unwrap();
 
-    // Each leads to a server that nobody knows.
+    // Each connection refers to a different, unknown server.
     let first = walk(&mut plane, at(0))[0];
     let told = (0..50_000).map(|n| {
         let tuple = lvs_model::Tuple { source: end(7, 2, n), ..first.tuple };
@@ -335,7 +336,7 @@ fn a_machine_that_leaves_all_services_at_once_costs_no_walk_for_each_needs_root(
     let left = walk(&mut plane, at(1));
     assert!(left.len() == usize::from(COUNT) && left.iter().all(|one| one.server == other.address));
 
-    // One that is back keeps what it gets from then on.
+    // A server that is added again keeps the connections that it gets afterwards.
     plane.end(&key(1), other.address, Ending::All).unwrap();
     plane.end(&key(2), other.address, Ending::All).unwrap();
     plane.set_server(&key(2), &other).unwrap();

@@ -1,4 +1,4 @@
-//! The kernel's own TCP through the programs, with no daemon to help.
+//! Tests that send real kernel TCP traffic through the programs, without a daemon.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -24,8 +24,8 @@ use crate::net::Net;
 const PATIENCE: Duration = Duration::from_secs(60);
 const FAMILIES: [Family; 2] = [Family::Inet, Family::Inet6];
 
-/// Client .1 in net 1, the director .254 in both, server .1 in net 2. The server also has the virtual address 10.9.0.2, and a way of its
-/// own to the client.
+/// A test network. The client is .1 in network 1, the server is .1 in network 2, and the director is .254 in both. The server
+/// also has the virtual address 10.9.0.2 and a direct link to the client.
 struct Site {
     client: Net,
     director: Net,
@@ -33,8 +33,8 @@ struct Site {
 }
 
 impl Site {
-    /// Receivers verify checksums, which the director's kernel finishes. Senders leave them unfinished, and send large packets, if
-    /// `offloads`.
+    /// Creates the network. Receivers verify checksums, which the director's kernel completes. If `offloads` is set, senders
+    /// leave checksums incomplete and send large packets.
     fn new(offloads: bool) -> Site {
         let site = Site { client: Net::new(), director: Net::new(), server: Net::new() };
         for (n, net) in [(1, &site.client), (2, &site.server)] {
@@ -62,7 +62,7 @@ impl Site {
         site
     }
 
-    /// Tends until client and server are known neighbours, and a probe goes both ways by the program.
+    /// Runs maintenance until the client and the server are known neighbors and the program forwards a probe in both directions.
     fn settle(&self, plane: &mut Accelerator) {
         for family in FAMILIES {
             let (client, server) =
@@ -88,7 +88,7 @@ impl Site {
         }
     }
 
-    /// Both ends of a connection to a new service, whose server may be of another family.
+    /// Creates a service and returns both ends of a connection to it. The server may use a different address family.
     fn connect(
         &self,
         plane: &mut Accelerator,
@@ -118,7 +118,7 @@ impl Site {
     }
 }
 
-/// So many bytes go each way.
+/// Sends `bytes` bytes in each direction and verifies them.
 fn talk(ends: &[TcpStream; 2], bytes: usize) {
     let data: Vec<u8> = (0..251).collect::<Vec<u8>>().repeat(bytes / 251 + 1);
     for (mut from, mut to) in [(&ends[0], &ends[1]), (&ends[1], &ends[0])] {
@@ -132,16 +132,17 @@ fn talk(ends: &[TcpStream; 2], bytes: usize) {
     }
 }
 
-/// Says the largest mean size of a service's packets from the client.
+/// Tests each forwarding method, and returns the largest mean size of client packets among the services.
 fn all_ways(hook: Hook, offloads: bool) -> u64 {
     let site = Site::new(offloads);
     let mut plane = open(&site.director, hook, 1000);
     site.settle(&mut plane);
     if !offloads {
-        // Nothing is left to tc.
+        // Remove the tc program, so that XDP must handle everything.
         site.director.sh("tc qdisc del dev e1 clsact; tc qdisc del dev e2 clsact; tc qdisc add dev e1 ingress; tc qdisc add dev e2 ingress
             for name in e1 e2; do tc filter add dev $name ingress prio 49589 protocol all u32 match u32 0 0 flowid 1:1; done");
-        // One finished checksum in 65,536 looks unfinished. Such a segment is sent again; the director's own TCP would answer with a reset.
+        // One complete checksum in 65,536 looks incomplete. Drop such a segment so that it is retransmitted, because the
+        // director's own TCP would reply with a reset.
         site.director.sh("nft 'add table inet t; add chain inet t c { type filter hook prerouting priority 0; }; add rule inet t c meta l4proto tcp drop'");
     }
     for family in FAMILIES {
@@ -196,7 +197,8 @@ fn tcp_flows_at_tc_in_large_packets_needs_root() {
     assert!(all_ways(Hook::Auto, true) > 1500);
 }
 
-/// The server's end of a tunnel, which this kernel need not have: what comes is given to the server itself.
+/// Returns a decapsulator for the server's end of a tunnel, because this kernel may lack support for it. Inner packets are
+/// delivered to the server itself.
 fn unwrap(server: &Net, tunnel: Tunnel, outer: Family, is_over: &AtomicBool) -> impl FnOnce() + Send {
     let raw = |family, protocol| {
         let family = if family == Family::Inet { AddressFamily::INET } else { AddressFamily::INET6 };
@@ -226,7 +228,7 @@ fn unwrap(server: &Net, tunnel: Tunnel, outer: Family, is_over: &AtomicBool) -> 
 fn large_packets_go_through_tunnels_at_tc_needs_root() {
     let site = Site::new(true);
     site.server.sh("ethtool -K eth0 gro off");
-    // Nobody would tell it that the tunnel is narrower.
+    // Lower the client's MTU, because nothing would tell it about the tunnel's smaller one.
     site.client.sh("ip link set eth0 mtu 1400");
     let mut plane = open(&site.director, Hook::Tc, 1000);
     site.settle(&mut plane);
@@ -324,7 +326,7 @@ fn counts_stay_right_while_the_daemon_ends_what_packets_change_needs_root() {
     let persistence = Some(Persistence { timeout_s: 1, mask: Family::Inet.mask(32) });
     plane.set_service(&Service { persistence, ..Service::new(key, Scheduler::Lc) }).unwrap();
     servers.iter().for_each(|server| plane.set_server(&key, server).unwrap());
-    // Each works on the same maps.
+    // All accelerators share the same maps.
     let mut senders = [(); 2].map(|()| open(&site.director, Hook::Tc, 1000));
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {

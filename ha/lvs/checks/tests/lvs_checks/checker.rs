@@ -1,4 +1,4 @@
-//! The thread, scripts and files.
+//! Tests of the checker thread, and of script and file checks.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};

@@ -1,4 +1,4 @@
-//! Checks against servers of the test's own, on the loopback interface.
+//! Tests of health checks against mock servers on the loopback interface.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 mod checker;
@@ -17,7 +17,7 @@ fn check(address: SocketAddr, probe: Probe) -> Check {
     Check { timeout_ms: 60_000, ..Check::new(address, probe) }
 }
 
-/// "up", or why not.
+/// Runs the check once, and returns "up" or the reason for failure.
 fn verdict(check: &Check) -> String {
     match once(check) {
         Outcome::Passed(None) => "up".into(),
@@ -27,7 +27,7 @@ fn verdict(check: &Check) -> String {
     }
 }
 
-/// Says one answer to each connection, and gives all that it heard.
+/// Starts a server that sends one of `answers` on each connection. Its thread returns all bytes received.
 fn server(answers: Vec<Vec<u8>>) -> (SocketAddr, JoinHandle<Vec<u8>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -44,7 +44,7 @@ fn server(answers: Vec<Vec<u8>>) -> (SocketAddr, JoinHandle<Vec<u8>>) {
     (address, spawn(serve))
 }
 
-/// The verdict on a server that says `answer`, and what that one heard.
+/// Probes a server that replies with `answer`. Returns the verdict and what the server received.
 fn against(probe: &Probe, answer: impl AsRef<[u8]>) -> (String, String) {
     let (address, heard) = server(vec![answer.as_ref().into()]);
     (verdict(&check(address, probe.clone())), String::from_utf8_lossy(&heard.join().unwrap()).into())

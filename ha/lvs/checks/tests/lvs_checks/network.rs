@@ -1,4 +1,4 @@
-//! What each probe makes of good, bad and hostile answers.
+//! Tests of how each probe handles good, bad and malicious replies.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, UdpSocket};
@@ -27,7 +27,7 @@ fn page(change: impl FnOnce(&mut Http)) -> Probe {
     Probe::Http(Box::new(http))
 }
 
-/// The verdict on a server that answers a datagram so.
+/// Returns the verdict for a UDP server whose reply is computed by `answer`.
 fn datagram(probe: Probe, answer: impl Fn(&[u8]) -> Vec<u8> + Send + 'static) -> String {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let check = check(socket.local_addr().unwrap(), probe);
@@ -46,7 +46,7 @@ fn connections() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap();
     assert_eq!(verdict(&Check { timeout_ms: 50, ..check(address, page(|_| {})) }), "no answer within 0.05 s");
-    // A port that is ours, and takes no connection.
+    // Use a port that this process owns but that accepts no connections.
     let taken = std::net::TcpStream::connect(address).unwrap();
     assert_eq!(verdict(&check(taken.local_addr().unwrap(), Probe::Tcp)), "Connection refused");
     let foreign = Check { source: "192.0.2.1".parse().ok(), ..check(address, Probe::Tcp) };

@@ -1,4 +1,4 @@
-//! When checks are made, and what their results come to.
+//! Tests of check scheduling, and of how results become verdicts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,7 +24,8 @@ fn health(rhythm: &Rhythm) -> Health {
     rhythm.health().into_values().next().unwrap()
 }
 
-/// `+`, `-` and `?` are results; gives the verdict after each as `U`, `D` or `.`.
+/// Feeds in results (`+` passed, `-` failed, `?` not attempted), and returns the verdict after each (`U` up, `D` down, `.`
+/// unknown).
 fn play(rhythm: &mut Rhythm, results: &str) -> String {
     let step = |result| {
         let now = rhythm.due().unwrap().max(START);

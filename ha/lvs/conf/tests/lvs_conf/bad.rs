@@ -1,8 +1,8 @@
-//! Files that are refused: where, and why.
+//! Tests of the position and reason reported for invalid files.
 
 use crate::{changed, read};
 
-/// A good file, a change in it, and what its error has in it.
+/// Each row has a valid file, the text to replace, its replacement, and part of the expected error.
 #[rustfmt::skip]
 const CHANGES: &[(&str, &str, &str, &str)] = &[
     ("packaged.conf", "priority", "prioriti", ":18:5: unknown word \"prioriti\" in vrrp_instance; did you mean priority?"),

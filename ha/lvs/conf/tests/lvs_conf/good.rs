@@ -1,4 +1,4 @@
-//! What files mean.
+//! Tests of how valid files are interpreted.
 
 use lvs_model::check::Probe;
 use lvs_model::wanted::Wanted;
@@ -10,7 +10,7 @@ fn file(name: &str) -> Wanted {
     changed(name, "", "").unwrap()
 }
 
-/// Services, servers with weights, and checks with interval, timeout and failures.
+/// Lists the services, their servers with weights, and each check with its interval, timeout and failure threshold.
 fn table(wanted: &Wanted) -> Vec<String> {
     let mut lines = Vec::new();
     for one in &wanted.services {

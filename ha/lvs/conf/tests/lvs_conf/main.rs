@@ -1,4 +1,4 @@
-//! Files as people write them, good and bad.
+//! Tests with realistic configuration files, both valid and invalid.
 #![allow(clippy::unwrap_used)]
 
 mod bad;
@@ -27,7 +27,7 @@ fn text(name: &str) -> &'static str {
     FILES.iter().find(|(own, _)| *own == name).unwrap().1
 }
 
-/// Reads the first of these files.
+/// Parses the first of `files`. The others are available for includes.
 fn read(files: &[(&str, &[u8])]) -> Result<Wanted, String> {
     let mut machine = Memory { hostname: "lb1.example.net".into(), ..Memory::default() };
     machine.hosts = vec![

@@ -1,4 +1,4 @@
-//! What checks, the quorum and drains do to a service.
+//! Tests of how health checks, quorum and drains affect a service.
 
 use plinth_lvs_director::Drain;
 
@@ -116,7 +116,7 @@ fn rates_come_to_what_is_counted_and_totals_outlive_services() {
     assert_eq!(rig.director.total().in_packets, 6000);
 }
 
-/// How many of 240 clients go to each server, or to none.
+/// Counts how many of 240 clients go to each server, or to none.
 fn hashed_clients(rig: &mut Rig) -> std::collections::BTreeMap<Option<std::net::SocketAddr>, usize> {
     use lvs_model::{Choice, Plane, Protocol, Tuple};
     let mut counts = std::collections::BTreeMap::new();

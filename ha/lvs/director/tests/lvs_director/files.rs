@@ -1,4 +1,4 @@
-//! Files, the hand, and who wins.
+//! Tests of precedence between configuration files and manual changes.
 
 use super::*;
 

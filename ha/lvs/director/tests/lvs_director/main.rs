@@ -1,4 +1,4 @@
-//! The director over the daemon's own table.
+//! Tests of the director on top of the daemon's own connection table.
 
 #![allow(clippy::unwrap_used)]
 
@@ -44,7 +44,7 @@ fn script(word: &str) -> Option<Script> {
     Some(Script { words: vec![word.into()], ..Script::default() })
 }
 
-/// With a check for each of `hosts`.
+/// Builds a service with a server and a check for each of `hosts`.
 fn wanted(key: ServiceKey, hosts: &[u8]) -> WantedService {
     let one = |&host: &u8| WantedServer { checks: vec![check(host)], ..WantedServer::new(server(host, 1)) };
     let service = WantedService::new(Service::new(key, Scheduler::Wrr), "file:1".into());
@@ -92,7 +92,7 @@ impl Rig {
         self.round();
     }
 
-    /// The table stays, as maps do.
+    /// Restarts the director. The table survives, as BPF maps do.
     fn restart(&mut self) {
         let kept = serde_json::to_string(&self.director.kept()).unwrap();
         self.director = Director::new(serde_json::from_str(&kept).unwrap());
@@ -118,14 +118,14 @@ impl Rig {
         }
     }
 
-    /// An established connection: the client's port, and its server.
+    /// Establishes a connection, and returns the client's port and the chosen server.
     fn connect(&mut self, service: ServiceKey) -> (u16, Option<SocketAddr>) {
         self.next_port += 1;
         self.packet(service, self.next_port, TcpFlags::SYN);
         (self.next_port, self.packet(service, self.next_port, TcpFlags::ACK))
     }
 
-    /// Hosts and weights, as ipvsadm lists them.
+    /// Returns the servers and their weights, as ipvsadm lists them.
     fn listed(&self, service: ServiceKey) -> Option<Vec<(SocketAddr, u32)>> {
         let view = self.director.table().services.into_iter().find(|view| view.service.key == service)?;
         let mut servers: Vec<_> = view.servers.iter().map(|s| (s.server.address, s.server.weight)).collect();

@@ -1,4 +1,5 @@
-//! Any sequence of ipvsadm's changes, against a map; any mix of them with files, checks and restarts, against I13.
+//! Property tests. Random ipvsadm changes are compared with a model. Mixed with files, checks and restarts, they must send
+//! connections only to listed servers with a non-zero weight.
 
 use proptest::prelude::*;
 

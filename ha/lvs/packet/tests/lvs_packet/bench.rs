@@ -1,4 +1,4 @@
-//! A forwarder with one connection, and a reader of packets that shares no code with it.
+//! A forwarder with one connection, and a packet parser that shares no code with it.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -27,7 +27,7 @@ pub fn course(is_v4: bool, protocol: Protocol, forward: Forward) -> Course {
     }
 }
 
-/// As the server gets its packets.
+/// Returns the connection's tuple as the server sees it.
 pub fn behind(course: &Course) -> Tuple {
     let translated = Tuple {
         source: course.local.unwrap_or(course.tuple.source),
@@ -71,7 +71,7 @@ impl Flows for One {
     }
 }
 
-/// Of all ways; none: there is no route.
+/// The MTU of all routes, or `None` if there is no route.
 pub struct Mtu(pub Option<usize>);
 
 impl Ways for Mtu {
@@ -107,7 +107,7 @@ impl Bench {
         output.iter().map(|(exit, packet)| (exit, packet.to_vec())).collect()
     }
 
-    /// The one packet that follows from it, which goes to `to`.
+    /// Forwards a packet and returns the single resulting packet, which must go to `to`.
     pub fn one(&mut self, packet: &[u8], to: IpAddr) -> Vec<u8> {
         let mut all = self.all(packet);
         assert_eq!(all.iter().map(|(exit, _)| *exit).collect::<Vec<_>>(), [Exit::To(to)]);
@@ -119,19 +119,19 @@ pub fn word(bytes: &[u8], at: usize) -> usize {
     usize::from(bytes[at]) * 256 + usize::from(bytes[at + 1])
 }
 
-/// 0 where a checksum is right.
+/// Returns the ones' complement sum, which is 0 if the checksum is correct.
 pub fn rest(bytes: &[u8]) -> usize {
     bytes.iter().enumerate().map(|(at, byte)| usize::from(*byte) * [256, 1][at % 2]).sum::<usize>() % 0xffff
 }
 
-/// What a packet says; its length and header checksum are right.
+/// A parsed packet whose length and header checksum have been verified.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Read {
     pub ends: (IpAddr, IpAddr),
     pub ttl: u8,
     pub protocol: u8,
     pub payload: Vec<u8>,
-    /// [`rest`] of the payload, with the pseudo header where it has one.
+    /// [`rest`] of the payload, including the pseudo-header if the protocol has one.
     pub rest: usize,
 }
 
@@ -163,7 +163,7 @@ pub fn read(packet: &[u8]) -> Read {
     }
 }
 
-/// After a change of its header, or its length.
+/// Fixes the length field and header checksum after a change to the header or the length.
 pub fn mended(mut packet: Vec<u8>) -> Vec<u8> {
     let (at, bytes) = if packet[0] >> 4 == 4 { (2, packet.len()) } else { (4, packet.len() - 40) };
     packet[at..at + 2].copy_from_slice(&(bytes as u16).to_be_bytes());
@@ -177,7 +177,8 @@ pub fn with_ttl(mut packet: Vec<u8>, ttl: u8) -> Vec<u8> {
     mended(packet)
 }
 
-/// With a time stamp option and one that is copied into fragments, or with headers for each hop, for routing and for the destination.
+/// Adds a timestamp option and an option that is copied into fragments (IPv4), or hop-by-hop, routing and destination headers
+/// (IPv6).
 pub fn with_extras(mut packet: Vec<u8>) -> Vec<u8> {
     if packet[0] >> 4 == 4 {
         packet[0] = 0x47;
@@ -192,7 +193,7 @@ pub fn with_extras(mut packet: Vec<u8>) -> Vec<u8> {
     mended(packet)
 }
 
-/// A fragment of a packet without extras, with that part of its payload.
+/// Builds the fragment with payload bytes `from..to`. The packet must have no options or extension headers.
 pub fn fragment(packet: &[u8], id: u16, from: usize, to: usize) -> Vec<u8> {
     let (head, payload) = packet.split_at(if packet[0] >> 4 == 4 { 20 } else { 40 });
     let (mut head, more) = (head.to_vec(), u16::from(to < payload.len()));
@@ -205,7 +206,7 @@ pub fn fragment(packet: &[u8], id: u16, from: usize, to: usize) -> Vec<u8> {
     mended([&head, &payload[from..to.min(payload.len())]].concat())
 }
 
-/// What follows the headers of fragments, which are in their order and of one datagram.
+/// Reassembles the payload of fragments, which must be in order and belong to one datagram.
 pub fn joined(fragments: &[Vec<u8>]) -> Vec<u8> {
     let (mut whole, mut ids) = (Vec::new(), Vec::new());
     for (n, fragment) in fragments.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! ICMP errors: those that pass, and those that are made.
+//! Tests of forwarded and generated ICMP errors.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -18,7 +18,7 @@ fn too_big(from: IpAddr, to: IpAddr, mtu: usize, quote: &[u8]) -> Vec<u8> {
     build::icmp(from, to, if from.is_ipv4() { [3, 4] } else { [2, 0] }, mtu as u32, quote)
 }
 
-/// As much as an error has room for.
+/// Returns as much of the packet as fits into an ICMP error.
 fn quote(packet: &[u8]) -> &[u8] {
     &packet[..packet.len().min(if packet[0] >> 4 == 4 { 576 - 28 } else { 1280 - 48 })]
 }
@@ -33,7 +33,7 @@ proptest! {
         let mut bench = Bench::new(course);
         let error = |from, tuple: lvs_model::Tuple| {
             let about = if has_extras { with_extras } else { mended }(packet(&tuple, &[], &data));
-            // Whole words behind the ports.
+            // Quote whole 16-bit words after the ports.
             let bytes = about.len() - read(&about).payload.len() + (read(&about).payload.len().saturating_sub(lacking).max(8) & !1);
             too_big(host(from), tuple.source.ip(), 1300, &about[..bytes])
         };

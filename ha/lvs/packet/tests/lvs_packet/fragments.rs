@@ -1,4 +1,4 @@
-//! Fragments: those that come, and those that are made.
+//! Tests of reassembly and fragmentation.
 
 use lvs_model::{Forward, Protocol, Tunnel};
 use plinth_lvs_packet::{Exit, FRAGMENT_BYTES_MAX, FRAGMENT_WAIT};

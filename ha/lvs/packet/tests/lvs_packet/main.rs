@@ -1,4 +1,4 @@
-//! What the forwarder makes of packets.
+//! Tests of how the forwarder handles packets.
 
 #![allow(clippy::unwrap_used)]
 
@@ -32,7 +32,7 @@ fn bytes(most: usize) -> impl Strategy<Value = Vec<u8>> {
     vec(any::<u8>(), 0..=most)
 }
 
-/// The options that a server finds, without those that fill.
+/// Returns the TCP options that a server would see, without padding.
 fn options_of(segment: &[u8]) -> Vec<Vec<u8>> {
     let (mut rest, mut all) = (&segment[20..usize::from(segment[12] >> 4) * 4], Vec::new());
     loop {
@@ -151,7 +151,7 @@ fn udp_without_a_checksum_gets_none_and_with_one_never_loses_it() {
     let (mut bench, mut bare) = (Bench::new(course), packet(&course.tuple, &[], b"abc"));
     bare[26..28].fill(0);
     assert_eq!(word(&bench.one(&bare, host(true, SERVER)), 26), 0);
-    // These data make the sum of the translated packet 0.
+    // This payload makes the checksum of the translated packet 0.
     let data = packet(&behind(&course), &[], &[0, 0])[26..28].to_vec();
     assert_eq!(word(&bench.one(&packet(&course.tuple, &[], &data), host(true, SERVER)), 26), 0xffff);
 }

@@ -1,4 +1,4 @@
-//! Joining, repair, silence, and what a survivor keeps.
+//! Tests of joining, repair, silent peers, and the state that a survivor retains.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn a_change_and_an_end_are_there_within_eleven_milliseconds() {
     assert_eq!((site.entries(0), site.view(0).received, site.view(1).sent), (0, 2, 2));
 }
 
-/// `ENTRIES=1000000` for a large table.
+/// Set `ENTRIES=1000000` to test a large table.
 #[test]
 #[allow(clippy::disallowed_methods, reason = "an option of the test")]
 fn who_joins_gets_all_without_being_flooded_also_from_one_that_only_adopted_it() {
@@ -47,7 +47,7 @@ fn more_changes_than_are_kept_are_made_up_for_by_a_walk() {
     (site.room, site.bytes_max) = (1 << 17, 256);
     (0..2).for_each(|node| site.start(node));
     assert!(site.until_whole(1) < 10);
-    // Too many for the table's queue, and then for the stream.
+    // First overflow the table's queue, and then the stream.
     for (clients, is_cut) in [(0..70_000, false), (70_000..110_000, true)] {
         if is_cut {
             site.net.cut(site.time.now(), id(0), id(1));
@@ -165,7 +165,7 @@ fn what_came_behind_a_gap_is_used_when_the_sender_dies() {
     assert_eq!(site.all(1).iter().map(|c| c.tuple).collect::<Vec<_>>(), [tuple(80, 2, 1)]);
 }
 
-/// Both took the address while they were cut off, and each gave a client another server.
+/// Both directors took the address while partitioned, and they assigned the same client to different servers.
 #[test]
 fn what_waited_in_a_stream_does_not_replace_what_is_newer() {
     let mut site = Site::pair(None);
@@ -180,7 +180,7 @@ fn what_waited_in_a_stream_does_not_replace_what_is_newer() {
     assert_eq!([0, 1].map(|node| site.send(node, new.tuple, 0)), [Some(new); 2]);
 }
 
-/// A connection's last packet comes when the others are not yet told again; then its director dies.
+/// A connection's last packet arrives before the next update to the other directors is due. Then its director dies.
 #[test]
 fn nothing_expires_early_at_a_survivor_or_at_one_that_joins_it_at_once() {
     let mut site = Site::pair(None);
@@ -208,7 +208,7 @@ fn nothing_expires_early_at_a_survivor_or_at_one_that_joins_it_at_once() {
     assert_eq!([0, 1].map(|node| site.send(node, course.tuple, ACK)), [Some(course); 2]);
 }
 
-/// The usual cause of a failover: the director has lost its link to the servers, and its checks say that all are down.
+/// Covers the usual cause of a failover: the director has lost its link to the servers, so its checks report them all as down.
 #[test]
 fn the_verdicts_of_one_director_free_clients_only_where_the_other_agrees() {
     let mut site = Site::pair(None);
@@ -233,7 +233,7 @@ fn the_verdicts_of_one_director_free_clients_only_where_the_other_agrees() {
     assert!(!is_there(&mut site));
 }
 
-/// The kernel's table outlasts the daemon, with connections that have ended at the other director meanwhile.
+/// The kernel's table outlives the daemon, and holds connections that have since ended on the other director.
 #[test]
 fn who_comes_back_with_an_old_table_revives_nothing_and_takes_what_is_newer() {
     let mut site = Site::pair(None);

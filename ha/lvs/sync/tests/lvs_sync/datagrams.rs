@@ -1,4 +1,4 @@
-//! The bytes: all kinds of records, keys, replays, and what ip_vs sends.
+//! Tests of the wire format: all record types, keys, replays, and datagrams from ip_vs.
 
 use std::net::SocketAddr;
 
@@ -93,7 +93,7 @@ fn another_key_or_none_is_refused_and_named() {
     }
 }
 
-/// All that a director says while a connection comes, which then ends.
+/// Records everything that a director sends while a connection is established, and then ends the connection.
 fn recording(key_of_both: Option<&'static [u8]>) -> (Site, Vec<Vec<u8>>) {
     let mut site = Site::pair(key_of_both);
     site.recorded = Some(Vec::new());
@@ -118,7 +118,7 @@ fn recording(key_of_both: Option<&'static [u8]>) -> (Site, Vec<Vec<u8>>) {
 fn a_replay_adds_nothing_and_keeps_nobody_alive() {
     let (mut site, said) = recording(Some(b"secret"));
     site.directors.remove(&0);
-    // While the sender is known, when it is silent, when it is forgotten, and to a new run of the receiver.
+    // Replay while the sender is known, after it goes silent, after it is forgotten, and after the receiver restarts.
     for (round, wait_ms) in [0, 3000, 61_000, 0].into_iter().enumerate() {
         site.run(wait_ms);
         if round == 3 {
@@ -153,7 +153,8 @@ fn no_flipped_bit_and_no_cut_gets_through() {
     }
 }
 
-/// What ip_vs of Linux 6.1 sent with sync id 7 for four connections: NAT, UDP, one with persistence, and one of a persistent mark.
+/// The datagram that ip_vs in Linux 6.1 sent with sync ID 7 for four connections: NAT, UDP, persistent, and persistent by
+/// firewall mark.
 fn stock() -> Vec<u8> {
     let digits: String = include_str!("ip_vs.hex").split_whitespace().collect();
     (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap()).collect()
@@ -187,7 +188,7 @@ fn connections_of_a_stock_director_go_on_here() {
 
 #[test]
 fn what_cannot_go_on_here_is_left_out_of_a_stock_datagram() {
-    // Its first entry becomes one of SCTP, one of FTP with shifted numbers, and one with a state that TCP has not.
+    // Change the first entry to SCTP, to FTP with shifted sequence numbers, and to an invalid TCP state.
     for (place, byte) in [(9, 132), (14, 6), (17, 11)] {
         let (mut site, mut datagram) = (Site::pair(None), stock());
         datagram[place] = byte;

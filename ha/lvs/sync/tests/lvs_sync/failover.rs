@@ -1,4 +1,4 @@
-//! I13: established flows keep their server, whoever forwards them.
+//! Tests that established flows keep their server, whichever director forwards them.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ struct Flow {
 struct Story {
     site: Site,
     nodes: usize,
-    /// Who has the virtual address.
+    /// The director that has the virtual address.
     owner: usize,
     flows: Vec<Flow>,
     ports: u16,
-    /// What is younger may be lost in a crash.
+    /// Flows younger than this may be lost in a crash.
     settled: Duration,
 }
 
@@ -41,7 +41,7 @@ impl Story {
         }
     }
 
-    /// Another one takes the address, as soon as it may.
+    /// Moves the address to another director as soon as that director is ready.
     fn move_on(&mut self) {
         let others: Vec<usize> =
             self.site.directors.keys().copied().filter(|node| *node != self.owner).collect();
@@ -71,7 +71,7 @@ impl Story {
                 self.traffic(away);
                 self.site.start(owner);
             }
-            // Nothing is lost where it has time to tell.
+            // Nothing is lost if the director has time to send its updates.
             1 => {
                 let now = self.site.time.now();
                 self.site.at(owner).machine.leave(now);
@@ -80,7 +80,7 @@ impl Story {
                 self.move_on();
                 self.site.start(owner);
             }
-            // One comes back with nothing, and takes the address the moment that it may.
+            // A director restarts with an empty table, and takes the address as soon as it is allowed to.
             2 => {
                 self.site.start(other);
                 self.site.until_whole(other);

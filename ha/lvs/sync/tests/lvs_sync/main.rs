@@ -1,4 +1,4 @@
-//! Directors in a seeded world.
+//! Seeded simulation tests of connection synchronization between directors.
 
 #![allow(clippy::unwrap_used)]
 

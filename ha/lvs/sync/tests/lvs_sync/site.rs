@@ -1,4 +1,4 @@
-//! Directors with tables, and the network between them.
+//! Simulated directors with their tables, and the network between them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -52,11 +52,11 @@ pub struct Site {
     pub net: Datagrams,
     pub random: SeededRandom,
     pub directors: BTreeMap<usize, Director>,
-    /// For those that start from now on.
+    /// The key for directors that start from now on.
     pub key: Option<&'static [u8]>,
     pub room: u32,
     pub bytes_max: u16,
-    /// Where it is some, all that is sent, with its sender.
+    /// If `Some`, records each datagram sent, with its sender.
     pub recorded: Option<Vec<(usize, Vec<u8>)>>,
     pub under_way_most: usize,
     under_way: usize,
@@ -82,7 +82,7 @@ impl Site {
         }
     }
 
-    /// Two in a group, which have met.
+    /// Creates two directors in one multicast group that have discovered each other.
     pub fn pair(key: Option<&'static [u8]>) -> Site {
         let mut site = Site { key, ..Site::new(1, 2, true, Weather::CALM) };
         site.start(0);
@@ -165,7 +165,7 @@ impl Site {
         self.send(node, tuple, ACK).unwrap()
     }
 
-    /// A datagram comes now.
+    /// Delivers a datagram immediately.
     pub fn deliver(&mut self, from: SocketAddr, to: usize, bytes: &[u8]) {
         if let Some(director) = self.directors.get_mut(&to) {
             director.machine.receive(from, bytes, self.time.now());
@@ -213,7 +213,7 @@ impl Site {
         }
     }
 
-    /// How many milliseconds it took.
+    /// Runs until the node has the complete table, and returns the elapsed milliseconds.
     pub fn until_whole(&mut self, node: usize) -> u64 {
         let mut ms = 0;
         while !self.directors[&node].machine.is_whole() {

@@ -1,4 +1,4 @@
-//! States, persistence, full NAT and room.
+//! Tests of connection states, persistence, full NAT and table capacity.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::{ACK, FIN, RST, Rig, SYN, address, server};
 
 #[test]
 fn states_follow_the_three_tables_of_ip_vs() {
-    // For SYN, FIN, ACK and RST: the number of the next state, at that of the present one.
+    // One row each for SYN, FIN, ACK and RST. Each digit is the next state, indexed by the current state.
     let tables = [
         (Direction::Inbound, true, ["31133333333", "67255567895", "11214567691", "66636666893"]),
         (Direction::Outbound, true, ["21232222293", "54254565895", "11214567811", "66266566666"]),
@@ -137,7 +137,7 @@ fn full_nat_takes_each_source_once_for_a_server_and_says_when_it_has_none() {
     let own = address("10.1.0.254:0").ip();
     rig.table.set_sources(BTreeMap::from([1, 2].map(|n| (server(n).ip(), own))));
     let mut taken = BTreeSet::new();
-    // More than there are ports.
+    // Open more connections than there are ports.
     for client in 0..50_000 {
         let course = rig.course(rig.tuple(client, 1), 0);
         let local = course.local.unwrap();

@@ -1,4 +1,4 @@
-//! The table against what ip_vs does, and against a naive model.
+//! Tests of the table against the behavior of ip_vs and against a naive model.
 
 #![allow(clippy::unwrap_used, clippy::result_large_err)]
 
@@ -48,7 +48,7 @@ impl Rig {
         Rig::of(Service::new(key, scheduler), 100_000, forward, weights)
     }
 
-    /// Servers 1, 2, .. are added in this order, so the list begins with the last one.
+    /// Adds servers 1, 2, ... in that order, so the list starts with the last server.
     fn of(service: Service, room: u32, forward: Forward, weights: &[u32]) -> Rig {
         let mut rig = Rig { table: Table::new(room, 1), service, forward, ms: 1 << 33, clients: 0 };
         rig.change(|_| {});
@@ -104,7 +104,7 @@ impl Rig {
         }
     }
 
-    /// The number of the server that a packet goes to; 0 where it is refused.
+    /// Returns the number of the server that a packet goes to, or 0 if the packet is refused.
     fn to(&mut self, tuple: Tuple, flags: u8) -> u8 {
         match self.packet(tuple, flags) {
             Verdict::Forward(found) => number(found.course.destination),
@@ -113,7 +113,7 @@ impl Rig {
         }
     }
 
-    /// Where so many new clients go.
+    /// Returns the servers chosen for `count` new clients.
     fn next(&mut self, count: usize) -> Vec<u8> {
         let mut one = |_| {
             self.clients += 1;
