@@ -1,5 +1,5 @@
-//! Nodes on a virtual network that cuts, delays, crashes and heals: views agree, messages are the same everywhere, and all come
-//! together in the end.
+//! A simulation of nodes that crash and restart, on a network that partitions, delays and heals. It checks that views agree, that
+//! all nodes deliver the same messages, and that all nodes eventually form one view.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +14,7 @@ use world::{Dice, Timeline, Turn, each_seed};
 
 const MS: Duration = Duration::from_millis(1);
 
-/// More than half of all nodes.
+/// Grants quorum to more than half of all nodes.
 struct Majority(usize);
 
 impl Judge for Majority {
@@ -39,16 +39,16 @@ struct Node {
     machine: Option<Membership>,
     life: u64,
     stored: Stored,
-    /// When its last write will be done.
+    /// When the node's latest write will complete.
     written: Mono,
-    /// Link number by peer, as far as this node knows.
+    /// The link number for each peer, as known to this node.
     links: BTreeMap<NodeId, u64>,
     view: Option<View>,
-    /// The last quorate one.
+    /// The latest quorate view.
     primary: Option<View>,
-    /// It was in the group when that began.
+    /// Whether the node was in the group when that view began.
     whole: bool,
-    /// Delivered since the last quorate view.
+    /// The messages delivered since the latest quorate view.
     delivered: Vec<u64>,
     seen: BTreeSet<u64>,
     sent: BTreeSet<u64>,
@@ -59,17 +59,17 @@ struct World {
     time: Timeline<What>,
     random: SeededRandom,
     nodes: BTreeMap<NodeId, Node>,
-    /// Writes may take longer than a round waits for them.
+    /// Writes may take longer than a round's timeout.
     disks_hang: bool,
-    /// Pairs that cannot talk.
+    /// Pairs of nodes that cannot communicate.
     cut: BTreeSet<(NodeId, NodeId)>,
-    /// Ends that do not know yet that their link is over.
+    /// Link ends that have not yet noticed that their link is down.
     closing: BTreeSet<(NodeId, NodeId)>,
-    /// Last arrival by link and direction, since links keep their order; none where nothing arrives any more.
+    /// The latest arrival time for each link and direction, which keeps links ordered. `None` if nothing more arrives.
     last: BTreeMap<(u64, NodeId), Option<Mono>>,
     next_link: u64,
     next_message: u64,
-    /// What was delivered between two quorate views, by whoever continued.
+    /// The messages that continuing members delivered between two quorate views.
     between: BTreeMap<(ViewId, ViewId), Vec<u64>>,
     quorate: BTreeMap<Epoch, View>,
 }
@@ -176,7 +176,7 @@ impl World {
         }
     }
 
-    /// Each end notices in its own time; what is on its way may still arrive, up to then.
+    /// Breaks a link. Each end notices after its own delay, and messages in flight may arrive until then.
     fn disconnect(&mut self, a: NodeId, b: NodeId) {
         for (node, peer) in [(a, b), (b, a)] {
             if let Some(link) = self.nodes.get_mut(&node).unwrap().links.remove(&peer) {
@@ -352,7 +352,7 @@ impl World {
         }
     }
 
-    /// One node in so many says something.
+    /// Makes each node broadcast a message with a probability of one in `one_in`.
     fn talk(&mut self, one_in: u64) {
         for id in self.ids() {
             if self.nodes[&id].machine.is_some() && self.random.one_in(one_in) {
@@ -386,7 +386,7 @@ fn play(n: u32, seed: u64) {
         }
     }
     world.disks_hang = false;
-    // A link that one end knows to be over is made anew once the other one does.
+    // Repeat, because a broken link is re-established only after both ends have noticed the break.
     for _ in 0..10 {
         world.heal();
         world.run(500 * MS);

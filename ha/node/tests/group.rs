@@ -1,5 +1,5 @@
-//! A lock for three nodes, made of a group: the example of how [`plinth_ha_node::group`] is used. The node that holds the lock dies, or is
-//! paused, and the next one has it as soon as that is harmless, and not before.
+//! An example of how to use [`plinth_ha_node::group`]: a lock for three nodes. If the holder dies or is paused, the next node
+//! gets the lock as soon as the holder is fenced, and not before.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,34 +17,34 @@ const GROUP: &str = "lock";
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const MS: Duration = Duration::from_millis(1);
 
-/// The lock on one node. It changes by what the group hears alone, so that it is the same on all.
+/// One node's copy of the lock state. Only group events change it, so it is the same on all nodes.
 #[derive(Debug, Default)]
 struct Lock {
     members: Vec<NodeId>,
-    /// Who wants it, in order; the first one has it.
+    /// The nodes that requested the lock, in order. The first is the holder.
     queue: VecDeque<NodeId>,
-    /// This node may use what it has.
+    /// Whether this node may use the lock if it holds it.
     active: bool,
-    /// Where in the order it came: what it is told of an earlier time is not for it.
+    /// The position in the total order at which this node joined. State sent for an earlier join is ignored.
     came: u64,
-    /// It has just come, and does not know the queue: who does, or may still act by it.
+    /// While this node has just joined and lacks the queue: the nodes that know the queue or may still act on it.
     asks: BTreeSet<NodeId>,
-    /// What it has heard since.
+    /// The events buffered since this node joined.
     later: Vec<News>,
 }
 
-/// What begins a message that tells the queue to who came at that place of the order.
+/// Returns the prefix of a message that sends the queue to the node that joined at position `place`.
 fn state(place: u64) -> Vec<u8> {
     [&b"state"[..], &place.to_le_bytes()].concat()
 }
 
 impl Lock {
-    /// What the group hears. Returns what is to be said to it.
+    /// Handles a group event, and returns the messages to send to the group.
     fn hear(&mut self, me: NodeId, news: News) -> Vec<Vec<u8>> {
         match &news {
             News::Active { .. } => self.active = true,
             News::Suspended => self.active = false,
-            // The others have taken over, or do so next: what is left here is worth nothing.
+            // The other nodes have taken over or are about to, so the local state is obsolete.
             News::Evicted { .. } | News::Ended { .. } => *self = Lock::default(),
             News::Members(members) if members.joined.iter().any(|life| life.node == me) => {
                 self.came = members.place;
@@ -58,7 +58,7 @@ impl Lock {
                 return self.catch_up();
             }
             News::Harmless(life) if self.asks.remove(&life.node) && self.asks.is_empty() => {
-                // All who knew it are gone, and nobody acts by it: it begins anew.
+                // All nodes that knew the queue are gone and fenced, so start with an empty queue.
                 return self.catch_up();
             }
             _ => self.later.push(news),
@@ -66,7 +66,7 @@ impl Lock {
         Vec::new()
     }
 
-    /// The queue is the one of when this node came.
+    /// Applies the buffered events to the queue as it was when this node joined.
     fn catch_up(&mut self) -> Vec<Vec<u8>> {
         self.asks.clear();
         std::mem::take(&mut self.later).into_iter().filter_map(|news| self.change(news)).collect()
@@ -77,7 +77,7 @@ impl Lock {
             News::Message { from, bytes } if *bytes == *b"want" => self.queue.push_back(from),
             News::Message { from, bytes } if *bytes == *b"done" => self.queue.retain(|id| *id != from),
             News::Harmless(life) => self.queue.retain(|id| *id != life.node),
-            // Who is gone keeps its place: it may still write.
+            // A node that left keeps its position until it is fenced, because it may still write.
             News::Members(members) => {
                 self.members = members.all;
                 let queue = self.queue.iter().map(|id| id.0 as u8).collect::<Vec<_>>();
@@ -96,24 +96,24 @@ impl Lock {
 struct Machine {
     node: Node,
     lock: Lock,
-    /// It is not called before that.
+    /// The node is paused until this time.
     paused: Mono,
     left: bool,
 }
 
-/// Machines with power, a network that needs a millisecond, and a switch that turns machines off.
+/// Simulated hosts, a network with a latency of one millisecond, and a power switch.
 struct World {
     now: Mono,
     random: SeededRandom,
     machines: BTreeMap<NodeId, Machine>,
     flight: VecDeque<(Mono, SocketAddr, SocketAddr, Vec<u8>)>,
-    /// What the switch is asked for, and by whom.
+    /// Pending requests to the power switch, each with the requesting node.
     runs: Vec<(NodeId, Run)>,
-    /// It does nothing at the moment.
+    /// The power switch is currently not responding.
     stuck: bool,
     /// What each node has on stable storage.
     stored: BTreeMap<NodeId, Stored>,
-    /// Nobody hears it.
+    /// A node whose outgoing datagrams are dropped.
     mute: Option<NodeId>,
 }
 
@@ -151,7 +151,7 @@ fn config(me: NodeId, start: u64, stored: Stored) -> NodeConfig {
 }
 
 impl World {
-    /// These nodes are members of the group, and may act; the others only run.
+    /// Creates a cluster in which `members` are active in the group. The other nodes run, but do not join it.
     fn new(members: &[NodeId]) -> World {
         let mut world = World {
             now: Mono::from_nanos(1_000_000_000),
@@ -216,7 +216,7 @@ impl World {
         result
     }
 
-    /// The switch does what it was asked for.
+    /// Carries out the pending requests to the power switch.
     fn turn_off(&mut self) {
         while !self.stuck
             && let Some((by, run)) = self.runs.pop()
@@ -229,7 +229,7 @@ impl World {
         }
     }
 
-    /// A millisecond.
+    /// Advances the simulation by one millisecond.
     fn step(&mut self) {
         self.now = self.now + MS;
         self.turn_off();
@@ -249,7 +249,7 @@ impl World {
         self.look();
     }
 
-    /// Nobody counts a node as dead that may act.
+    /// Checks that no node considers a peer dead while that peer holds a valid lease.
     fn look(&self) {
         let acts = |m: &&Machine| m.node.acts_until().is_some_and(|until| until > self.now);
         for node in self.machines.values().filter(acts).map(|m| &m.node) {
@@ -280,7 +280,7 @@ impl World {
         self.call(id, |node, cx| node.send(cx, GROUP, word)).unwrap();
     }
 
-    /// Whom all nodes that are there take for the holder.
+    /// Returns the holder, if all running nodes agree on it.
     fn holder(&self) -> Option<NodeId> {
         self.holder_at(&self.machines.keys().copied().collect::<Vec<_>>())
     }
@@ -291,7 +291,7 @@ impl World {
         if all.all(|other| other == first) { first } else { None }
     }
 
-    /// Everybody wants it. Who has it, and who comes next.
+    /// Makes all nodes request the lock, and returns the queue, holder first.
     fn all_want_it(&mut self) -> Vec<NodeId> {
         NODES.iter().rev().for_each(|&id| self.say(id, b"want"));
         self.until(|w| w.machines.values().all(|m| m.lock.queue.len() == NODES.len()));
@@ -307,7 +307,7 @@ fn the_next_one_has_the_lock_once_the_dead_holder_is_harmless() {
         let mut world = World::new(&NODES);
         let [first, second, third] = world.all_want_it()[..] else { panic!("three nodes") };
         let holder = world.machines.get_mut(&first).unwrap();
-        // One that hangs is as good as dead to the others, and thinks that it has the lock.
+        // To the others, a hung node looks dead, but it still believes that it holds the lock.
         holder.paused = Mono::NEVER;
         if dies {
             world.machines.remove(&first);
@@ -328,7 +328,7 @@ fn who_returns_is_told_who_has_the_lock() {
         let mut world = World::new(&NODES);
         let [first, second, third] = world.all_want_it()[..] else { panic!("three nodes") };
         world.machines.remove(&first);
-        // One that comes back before that is the proof itself that nothing of before acts.
+        // If the node returns before it is fenced, its return proves that its previous incarnation is no longer active.
         if fenced {
             world.until(|w| w.holder() == Some(second));
         }
@@ -363,7 +363,8 @@ fn who_comes_while_the_holder_is_being_fenced_takes_part_in_what_follows() {
 }
 
 impl World {
-    /// The first node had the lock, and is lost; its fencing is stuck. The second one has begun the group anew.
+    /// Creates a cluster in which the first node failed while holding the lock, and its fencing is stuck. The second node has
+    /// restarted the group.
     fn whose_holder_died() -> World {
         let mut world = World::new(&NODES[..1]);
         let [first, second, _] = NODES;
@@ -428,7 +429,7 @@ fn who_was_paused_for_a_moment_acts_again_once_the_others_hear_it() {
 fn who_is_not_heard_stops_before_it_counts_as_dead() {
     let mut world = World::new(&NODES);
     let [first, second, _] = world.all_want_it()[..] else { panic!("three nodes") };
-    // It hears the others all the time.
+    // The node still receives from the others throughout.
     world.mute = Some(first);
     world.until(|w| !w.machines[&first].lock.active);
     assert_eq!(world.machines[&second].lock.members, NODES);

@@ -38,7 +38,8 @@ fn batch(parts: &[Vec<u8>]) -> TxBatch {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// However the bytes are cut on their way, and whatever room the reader has; over several keys, in both directions.
+    /// Data arrives intact however the stream is split and whatever the reader's buffer size, across key changes and in both
+    /// directions.
     #[test]
     fn what_goes_in_comes_out(
         sends in prop::collection::vec(prop::collection::vec(0_usize..40_000, 1..5), 1..5),
@@ -59,7 +60,7 @@ proptest! {
             let stream = wire(&batch);
             prop_assert_eq!(batch.total, stream.len());
             if n == 1 {
-                // Both ends go on on other threads.
+                // Simulate moving both ends to other threads.
                 ends = ends.map(|end| Met {
                     sealer: end.sealer.loosen().settle(),
                     opener: end.opener.loosen().settle(),
@@ -71,7 +72,7 @@ proptest! {
         }
     }
 
-    /// A changed, repeated or missing byte ends the stream, and nothing of its record is read.
+    /// A changed, repeated or missing byte ends the stream, and no data from the affected record is returned.
     #[test]
     fn what_was_changed_is_refused(at in 0_usize..3000, kind in 0_u8..3) {
         let [mut one, mut other] = pair(&both(), &mut random(), 99).unwrap();
@@ -86,16 +87,17 @@ proptest! {
         match kind {
             0 => stream[at] ^= 0x10,
             1 => drop(stream.remove(at)),
-            // The second record comes again.
+            // Replay the second record.
             _ => stream = [&records[0][..], &records[1], &records[1], &records[2]].concat(),
         }
-        // Without a length that makes sense, more is waited for.
+        // Pad the stream, because a corrupted length makes the reader wait for more data.
         let padded = [stream, vec![0; RECORD_BYTES_MAX * 2]].concat();
         prop_assert_eq!(drain(&mut other.opener, &padded, 1 << 20), Err(Fault::Changed));
     }
 }
 
-/// What both ends say, where `change` is about the one that calls.
+/// Runs a failing handshake after `change` has altered the terms, of which the first are the caller's. Returns the caller's and
+/// the listener's errors.
 fn fault(change: impl FnOnce(&mut [Terms; 2])) -> (String, String) {
     let (mut terms, mut random) = (both(), random());
     change(&mut terms);
@@ -124,7 +126,7 @@ fn both_ends_say_why_they_do_not_meet() {
     let (here, there) = fault(|terms| terms[0].key = ClusterKey([9; 32]));
     assert!(here.starts_with("node2 has another cluster key"), "{here}");
     assert!(there.starts_with("node1 has another cluster key"), "{there}");
-    // The one that calls is too old, and then the one that answers.
+    // First the caller's incarnation is outdated, and then the listener's.
     for (old, new) in [(0, 1), (1, 0)] {
         let said = fault(|terms| terms[new].ended = Some(format!("fuzz/{}/7/9", old + 1).parse().unwrap()));
         let said = [said.0, said.1];

@@ -1,4 +1,4 @@
-//! A seed's story: a calm start, a storm, rest, and one crash against the clock.
+//! The scenario for one seed: a clean start, a period of random faults, recovery, and one crash with a failover deadline.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::group::{FENCE_MS, MISSED_MS, Standing};
 use crate::world::{Happening, World, ms};
 
 const ACCIDENTS: usize = 16;
-/// Agents of rgmanager hang for five minutes, and several may in turn.
+/// The timeout for settling. rgmanager agents can hang for five minutes, and several may hang in succession.
 const REST: Duration = Duration::from_secs(1800);
 
 impl World {
@@ -32,7 +32,7 @@ impl World {
         self.nothing_is_missing();
         let victim = self.below(self.mix.nodes as u64) as usize;
         self.crash(victim);
-        // Each resource may have to be demoted, stopped, started and promoted, one after the other, on each node in turn.
+        // In the worst case, each resource is demoted, stopped, started and promoted in sequence, on each node in turn.
         let is_ordered =
             self.rm().services.iter().any(|service| service.clone.is_some_and(|clone| clone.ordered));
         let steps = 4 * self.rm().resources.len() * if is_ordered { self.mix.nodes } else { 1 };
@@ -41,7 +41,7 @@ impl World {
         self.nothing_is_missing();
     }
 
-    /// All machines come back, and an admin tidies up.
+    /// Ends the faults, boots all hosts, and cleans up as an administrator would.
     fn calm(&mut self) {
         self.is_storm = false;
         self.note(0, "the storm is over");
@@ -55,7 +55,7 @@ impl World {
         wishes.extend(names.iter().map(|name| Wish::Unfreeze { service: name.clone() }));
         wishes.push(Wish::Cleanup { resource: None, node: None });
         wishes.extend(names.into_iter().map(|service| Wish::Enable { service, node: None }));
-        // What was broken unseen is found by the cleanup, and may cost a node.
+        // The cleanup detects failures that went unnoticed, which may get a node fenced.
         for wish in wishes.iter().chain([&Wish::Cleanup { resource: None, node: None }]) {
             let told = self.grant(0, wish);
             assert!(
@@ -64,14 +64,14 @@ impl World {
             );
             self.all_come_back();
             self.come_to_rest(REST);
-            // A switch may be slower than the answer to the wish.
+            // A power switch may act after the request has been answered.
             while self.all_come_back() {
                 self.come_to_rest(REST);
             }
         }
     }
 
-    /// Whether any was away.
+    /// Boots all hosts and waits until they have joined. Returns whether any was absent.
     fn all_come_back(&mut self) -> bool {
         let began = self.time.now();
         while self.machines.iter().any(|machine| machine.standing != Standing::In) {
@@ -90,7 +90,7 @@ impl World {
         Some(told)
     }
 
-    /// Waits for its end, or for that of the node's part.
+    /// Submits a request, and waits until it completes or the node's manager stops.
     pub fn grant(&mut self, node: usize, wish: &Wish) -> Result<(), Refused> {
         let (ticket, until) = (self.wish(node, wish).unwrap()?, self.time.now() + REST);
         loop {

@@ -1,4 +1,4 @@
-//! What really runs, and the agents that change it.
+//! Simulated resource agents, and the actual state of the resources that they manage.
 
 use ha_conf::rm::{Operation, Role, Score};
 use plinth_ha_manager::Ticket;
@@ -6,27 +6,27 @@ use plinth_ha_manager::agent::{Call, Code, Outcome};
 
 use crate::world::{Happening, Lie, World};
 
-/// An agent that works takes less than that.
+/// The upper bound on the run time of a working agent.
 pub const AGENT_MS: u64 = 200;
 
-/// A resource, and its number.
+/// A resource name and its instance number.
 pub type Name = (String, usize);
 
 #[derive(Clone, Debug)]
 pub struct Real {
-    /// The highest that it may have.
+    /// The highest role that the instance may be in.
     pub role: Role,
     pub is_broken: bool,
     pub doing: Option<Operation>,
-    /// A stop was tried in vain.
+    /// A stop has failed.
     pub is_stuck: bool,
 }
 
 pub struct Run {
-    /// None: it was answered before.
+    /// `None` if the result was already reported.
     ticket: Option<Ticket>,
     call: Call,
-    /// None: as things are by then.
+    /// The result, or `None` to derive it from the resource's state at completion.
     code: Option<Code>,
 }
 

@@ -1,4 +1,4 @@
-//! Stories of their own.
+//! Directed scenarios.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ fn start(nodes: usize, rm: &str) -> World {
 }
 
 impl World {
-    /// The nodes that really have it, from 1 on.
+    /// Returns the nodes, numbered from 1, on which the resource actually runs.
     fn places(&self, resource: &str) -> Vec<usize> {
         (1..=self.mix.nodes)
             .filter(|node| self.machines[node - 1].real.contains_key(&(resource.into(), 0)))
@@ -199,7 +199,7 @@ fn what_two_services_share_runs_until_the_last_one_stops() {
     let shared = r#"<resources><clusterfs name="g" mountpoint="/g" device="/dev/g"/></resources>
         <service name="a"><clusterfs ref="g"/></service><service name="b"><clusterfs ref="g"/></service>"#;
     let mut world = start(1, shared);
-    // The machine has one mount, and not one for each service.
+    // The host has a single mount, not one per service.
     world.machines[0].real.retain(|(name, _), _| !name.starts_with("service:a/"));
     world.grant(0, &Wish::Disable { service: "a".into() }).unwrap();
     assert_eq!((world.count("another service still has it"), world.count("stop (\"service:a/")), (1, 0));

@@ -1,4 +1,5 @@
-//! The cluster below the managers: one order, a fence that switches off, and nodes that prove their own end by coming back.
+//! A model of the cluster below the managers: totally ordered messages, power fencing, and nodes whose rejoin proves that their
+//! previous incarnation has ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,17 +9,17 @@ use plinth_ha_manager::Sign;
 
 use crate::world::{Happening, Lie, World, id, ms};
 
-/// A node that is silent acts for so long, and is missed after a little more.
+/// The lease of a silent node. The node is declared dead slightly later.
 pub const LEASE_MS: u64 = 400;
 pub const MISSED_MS: u64 = 500;
-/// How long a fence takes at most, outside of a storm.
+/// The maximum duration of fencing while no faults are injected.
 pub const FENCE_MS: u64 = 1000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Standing {
     #[default]
     Away,
-    /// In the cluster, and not in the group.
+    /// A member of the cluster, but not of the group.
     Outside,
     In,
     Victim,
@@ -27,7 +28,7 @@ pub enum Standing {
 #[derive(Default)]
 pub struct Group {
     place: u64,
-    /// Nodes that the cluster's start switched off, and that have not come back.
+    /// Nodes that startup fencing powered off and that have not returned.
     fenced_at_start: BTreeSet<usize>,
 }
 
@@ -78,13 +79,13 @@ impl World {
             left: left.map(id).into_iter().collect(),
             feared: self.those(Standing::Victim).into_iter().map(life).collect(),
         };
-        // No quorum while the view is replaced.
+        // Quorum is suspended during the view change.
         self.tell_all(&News::Suspended);
         self.tell_all(&News::Members(members));
         self.tell_all(&News::Active { life: life(0), epoch: Epoch(1) });
     }
 
-    /// Signs have changed.
+    /// Wakes all daemons after a change in node status.
     fn wake_all(&mut self) {
         (0..self.machines.len()).for_each(|node| self.soon(node, (0, 3), Happening::News));
     }
@@ -118,7 +119,7 @@ impl World {
         }
     }
 
-    /// It is in the cluster without state: that proves the end of its life before.
+    /// Adds the node to the cluster without state, which proves that its previous incarnation has ended.
     pub fn comes_back(&mut self, node: usize) {
         if matches!(self.machines[node].standing, Standing::In | Standing::Outside) {
             self.lose(node);
@@ -162,7 +163,7 @@ impl World {
         self.wake_all();
     }
 
-    /// It falls silent.
+    /// Makes the node unreachable.
     pub fn silence(&mut self, node: usize) {
         let (now, machine) = (self.time.now(), &mut self.machines[node]);
         machine.cut = Some(now);
@@ -184,7 +185,7 @@ impl World {
         }
     }
 
-    /// The cluster goes on without it, and fences it.
+    /// Removes the node from the cluster and fences it.
     pub fn expel(&mut self, node: usize) {
         if self.machines[node].standing == Standing::In
             && self.machines[node].cut.is_none()
@@ -250,7 +251,7 @@ impl World {
         held.into_iter().for_each(|what| self.soon(node, (0, 3), what));
     }
 
-    /// Its manager has left the group, and the daemon ends.
+    /// Stops the daemon after its manager has left the group.
     pub fn part(&mut self, node: usize) {
         self.note(node, "ends");
         let (standing, is_heard) = (self.machines[node].standing, self.machines[node].cut.is_none());

@@ -1,14 +1,14 @@
-//! Managers on 2 to 16 simulated machines. The group is a model of what `ha_node::group` promises; the truth of what runs is the
-//! machines', and no manager's.
+//! A simulation of service managers on 2 to 16 hosts. The group is a model of the guarantees of `ha_node::group`. The simulated
+//! hosts, not the managers, are the source of truth for what is running.
 //!
-//! | invariant | looked at |
+//! | invariant | checked |
 //! |---|---|
-//! | I2: no instance runs twice, and no clone has more than it may, paused and cut off nodes counted | as a start or promotion begins |
-//! | I3: nothing is taken over from a node that is not fenced | the same |
-//! | I4: the loser has stopped before the winner starts | the same |
-//! | I11: parents, mandatory orders, bans and restricted domains hold all the way | as any change begins |
-//! | I12: addresses are announced after each heal | at rest |
-//! | I14: with a fence that works all comes to rest, as all nodes say, and a crash costs no more than its budget | at rest |
+//! | I2: no instance runs twice and no clone exceeds its limits, counting paused and partitioned nodes | when a start or promotion begins |
+//! | I3: nothing is taken over from an unfenced node | when a start or promotion begins |
+//! | I4: the old owner has stopped before the new owner starts | when a start or promotion begins |
+//! | I11: parents, mandatory orders, bans and restricted domains are respected at all times | when any change begins |
+//! | I12: addresses are announced after each partition heals | when settled |
+//! | I14: with working fencing the cluster settles, all nodes agree, and failover after a crash meets its budget | when settled |
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 mod accidents;

@@ -1,4 +1,4 @@
-//! The invariants, said of what really runs.
+//! The invariants, checked against what is actually running.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use crate::agents::{Name, Real};
 use crate::group::Standing;
 use crate::world::{World, id, ms};
 
-/// An order may wait for so long behind a monitor that hangs, while what it counts on is lost.
+/// How long an action can be queued behind a hung monitor, during which its prerequisites may be lost.
 const UPSET: Duration = Duration::from_secs(130);
 
-/// Neighbours of these kinds go at once.
+/// Returns whether two adjacent resources are of a kind that starts and stops concurrently.
 fn are_apart(rm: &Rm, one: usize, other: usize) -> bool {
     [one, other].iter().all(|&resource| rm.resources[resource].agent == "ocf:heartbeat:IPaddr2")
 }
@@ -29,7 +29,7 @@ impl World {
         })
     }
 
-    /// Panics unless that agent may begin.
+    /// Panics unless the operation is allowed to begin.
     pub fn admit(&self, node: usize, operation: Operation, name: &Name) {
         let rm = &self.confs[self.machines[node].daemon.as_ref().unwrap().version].2;
         let Some(resource) = rm.resources.iter().position(|resource| resource.name == name.0) else { return };
@@ -41,7 +41,7 @@ impl World {
         if matches!(operation, Operation::Start | Operation::Promote) {
             self.is_not_too_many(rm, (node, resource, role), name);
         }
-        // In another configuration names mean other things.
+        // After a configuration change, the same names may refer to different resources.
         if self.confs.len() == 1 {
             self.keeps_constraints(rm, (node, resource, role), operation, name.1);
         }
@@ -89,7 +89,7 @@ impl World {
                 rm.resources[other].needs == Some(resource) && !are_apart(rm, other, resource)
             };
             let left = (0..rm.resources.len()).filter(follows).find(|&other| here(other).is_some());
-            // A look that fails takes something for running that is not.
+            // A failed probe makes the manager treat a stopped resource as running.
             return assert!(
                 left.is_none() || here(resource).is_none(),
                 "I11: {name} stops on n{} under {left:?}",
@@ -136,7 +136,7 @@ impl World {
         }
     }
 
-    /// Waits until all members say that all is settled, for `limit` at most; then all of them have to be right.
+    /// Waits at most `limit` until all members report that the cluster has settled.
     pub fn come_to_rest(&mut self, limit: Duration) {
         let until = self.time.now() + limit;
         let is_settled = |world: &World| {
@@ -168,7 +168,8 @@ impl World {
         }
     }
 
-    /// At rest, and after all resources were looked at.
+    /// Checks each member's status against the actual state. The cluster must have settled, and all resources must have been
+    /// monitored.
     pub fn all_are_right(&self) {
         let mut truth = BTreeSet::new();
         for (node, machine) in self.machines.iter().enumerate() {
@@ -194,7 +195,7 @@ impl World {
         }
     }
 
-    /// With all services enabled and all failures forgotten: what runs nowhere cannot run.
+    /// Checks that a service that runs nowhere is unable to run. All services must be enabled and all failures cleaned up.
     pub fn nothing_is_missing(&self) {
         let (rm, members) = (self.rm(), self.those(Standing::In));
         let mut state = State::empty(rm);
@@ -208,7 +209,7 @@ impl World {
                     .insert(Instance { resource: resource.clone(), number: *number, node: id(node) }, run);
             }
         }
-        // Where one goes decides for others whether they can; and admins have sent some elsewhere.
+        // Skip constrained services: one service's placement decides whether others can run, and administrators have moved some.
         let is_free = |resource: &str| {
             let at = rm.resources.iter().position(|one| one.name == resource).unwrap();
             let service = rm.resources[at].service;

@@ -1,4 +1,4 @@
-//! Machines, their daemons, and whose turn it is.
+//! The simulation: hosts, their daemons, and the event loop.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// Ways in which what is around a manager could be wrong.
+/// Deliberate faults in a manager's environment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lie {
     RestartIsNotSeen,
@@ -31,14 +31,14 @@ pub enum Lie {
     NobodyFences,
 }
 
-/// Each is about a node, and void where that has another daemon or standing by then.
+/// An event for one node. It is ignored if the node's daemon or membership state has changed by the time it is due.
 pub enum Happening {
-    /// Its daemon's next news are due.
+    /// The daemon's next group event is delivered.
     News,
-    /// Its next message comes to its place in the order.
+    /// The node's next message is assigned its position in the total order.
     Said,
     Ended(Run),
-    /// The others take it for dead.
+    /// The other nodes declare the node dead.
     Missed,
     Fenced,
     Boots,
@@ -52,12 +52,12 @@ pub struct Daemon {
     pub manager: Manager,
     pub version: usize,
     pub inbox: VecDeque<News>,
-    /// None: it has released.
+    /// Outgoing messages. `None` reports that the node has released its resources.
     pub outbox: VecDeque<Option<Vec<u8>>>,
-    /// It acts until then.
+    /// When the daemon's lease expires.
     pub lease: Mono,
     pub is_paused: bool,
-    /// What has happened while it was.
+    /// The events that arrived while the daemon was paused.
     pub held: Vec<Happening>,
     pub is_ending: bool,
     pub healed: Mono,
@@ -67,15 +67,15 @@ pub struct Daemon {
 #[derive(Default)]
 pub struct Machine {
     pub daemon: Option<Daemon>,
-    /// Counts its daemons.
+    /// The incarnation, which changes whenever the daemon starts or stops.
     pub life: u64,
     pub standing: Standing,
-    /// Since when it reaches nobody.
+    /// Since when the host has been unreachable.
     pub cut: Option<Mono>,
     pub real: BTreeMap<Name, Real>,
     pub ledger: Ledger,
     pub kept: Kept,
-    /// Its clock is wrong by so much.
+    /// The offset of the host's wall clock.
     pub skew_ms: u64,
 }
 
@@ -84,17 +84,17 @@ pub struct World {
     pub time: Timeline<(usize, u64, Happening)>,
     pub mix: Mix,
     pub lie: Option<Lie>,
-    /// Each cluster.conf so far.
+    /// Every version of cluster.conf so far.
     pub confs: Vec<(String, Catalog, Rm)>,
     pub machines: Vec<Machine>,
     pub group: Group,
-    /// Agents fail and hang, and fences are slow.
+    /// Faults are being injected: agents fail and hang, and fencing is slow.
     pub is_storm: bool,
-    /// A cluster that begins switches off who is missing.
+    /// Whether a cluster that forms powers off the missing nodes.
     pub fences_at_start: bool,
-    /// Agents that answer as a story wants it: by resource and operation, the code, and after how long.
+    /// Scripted agent results: the exit code and the duration, by resource and operation.
     pub script: BTreeMap<(String, &'static str), (plinth_ha_manager::agent::Code, u64)>,
-    /// When a node has last gone, or stopped something by itself.
+    /// When a node last left or stopped a resource on its own.
     pub upset: Option<Mono>,
     pub log: Vec<String>,
 }
@@ -152,7 +152,7 @@ impl World {
         self.log.push(format!("{:9.3} n{}: {what}", self.time.now().as_nanos() as f64 / 1e9, node + 1));
     }
 
-    /// After at least and less than so many milliseconds.
+    /// Schedules an event after a random delay of `least..bound` milliseconds.
     pub fn soon(&mut self, node: usize, (least, bound): (u64, u64), what: Happening) {
         let delay = ms(least + self.below(bound - least));
         self.time.after(delay, (node, self.machines[node].life, what));
@@ -162,7 +162,7 @@ impl World {
         &self.confs[self.confs.len() - 1].2
     }
 
-    /// Nodes get it at different moments.
+    /// Publishes a new configuration, which the nodes receive at different times.
     pub fn configure(&mut self, text: &str) {
         let text =
             text.replace("config_version=\"1\"", &format!("config_version=\"{}\"", self.confs.len() + 1));
@@ -193,7 +193,7 @@ impl World {
             .unwrap_or_default()
     }
 
-    /// A daemon starts on a machine that has none.
+    /// Starts a daemon on a host that has none.
     pub fn boot(&mut self, node: usize) {
         self.note(node, "starts");
         let (now, version, machine) = (self.now(node), self.confs.len() - 1, &mut self.machines[node]);
@@ -217,7 +217,7 @@ impl World {
         self.turn(node);
     }
 
-    /// The daemon is gone, and its agents with it.
+    /// Terminates the daemon and its running agents.
     pub fn end_daemon(&mut self, node: usize) {
         let machine = &mut self.machines[node];
         machine.daemon = None;

@@ -26,7 +26,7 @@ fn life(id: u32) -> Life {
     (NodeId(id), Incarnation(1))
 }
 
-/// Node `me` of three in a view, with links to the others.
+/// Creates node `me` in a view of three nodes, with links to the other two.
 fn member(me: u32) -> Membership {
     let config = MembershipConfig {
         nodes: 3,

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use super::*;
 
-/// Nodes, with a total order that never fails and disks that are as quick as one wants.
+/// Simulated nodes with a reliable total order, and disks whose speed the test controls.
 struct World {
     nodes: BTreeMap<NodeId, (Configuration, File)>,
     order: VecDeque<(NodeId, Vec<u8>)>,
@@ -11,9 +11,9 @@ struct World {
     jobs: VecDeque<(NodeId, ConfigurationJob)>,
     answers: Vec<Result<Change, Objection>>,
     lines: Vec<String>,
-    /// What nodes have against the next text.
+    /// Each node's objection to the next configuration.
     against: BTreeMap<NodeId, String>,
-    /// Jobs are not done.
+    /// Disk jobs do not complete.
     slow: bool,
     epoch: u64,
     now: base::Mono,
@@ -55,7 +55,7 @@ impl World {
         self.nodes.insert(id, (Configuration::new(id, &conf, file.clone()), file));
     }
 
-    /// The power fails on all of them.
+    /// Simulates a power failure on all nodes.
     fn blackout(&mut self) {
         self.order.clear();
         for (id, (_, file)) in std::mem::take(&mut self.nodes) {
@@ -67,7 +67,7 @@ impl World {
         &mut self.nodes.get_mut(&NodeId(id)).unwrap().0
     }
 
-    /// A quorate view of `members`, of whom `continuing` were in the last one; everybody else has no view.
+    /// Installs a quorate view of `members`, of which `continuing` were in the previous view. All other nodes have no view.
     fn view(&mut self, members: &[u32], continuing: &[u32]) {
         self.epoch += 1;
         let (epoch, now) = (base::Epoch(self.epoch), self.now);
@@ -136,7 +136,7 @@ fn one_text_for_all_or_for_nobody() {
     let one = text(1, "");
     let mut world = World::new([one.clone(), one.clone(), one.clone()]);
     world.view(&[1, 2, 3], &[]);
-    // Longer than one message may be.
+    // Longer than the maximum message size.
     let two = text(2, &"x".repeat(600_000));
     assert_eq!(world.ask(2, &two), Ok(Change { from: 1, to: 2, later: vec![] }));
     assert_eq!(world.texts(), [&two; 3]);
@@ -177,7 +177,7 @@ fn a_member_that_is_lost_before_it_agreed() {
     world.node(1).ask(now, text(2, ""));
     world.run();
     world.slow = false;
-    // The third one's disk was quick enough to store it, and nobody heard of it.
+    // Node 3's disk stored the proposal in time, but no other node learned of that.
     let prepared = world.nodes[&NodeId(1)].0.record.clone();
     assert!(prepared.prepared.is_some());
     world.view(&[1, 2], &[1, 2]);
@@ -187,7 +187,7 @@ fn a_member_that_is_lost_before_it_agreed() {
     world.view(&[1, 2, 3], &[1, 2]);
     assert_eq!(world.texts(), [&one; 3]);
     assert!(world.nodes.values().all(|(_, file)| file.record.prepared.is_none()));
-    // Also where it comes back with others that know nothing of it any more.
+    // This also holds if node 3 returns to nodes that no longer know of the proposal.
     assert_eq!(world.ask(3, &text(2, "again")).unwrap().to, 2);
 }
 
@@ -198,7 +198,7 @@ fn a_power_failure_after_all_said_yes() {
     world.view(&[1, 2, 3], &[]);
     let ballot = Ballot { epoch: base::Epoch(world.epoch), number: 1 };
     let prepared = Some(Prepared { ballot, version: Version::of(2, &two), text: two.clone() });
-    // The first one had written it. Before it is back, the others find out that it may have.
+    // Node 1 had installed the new file. Before it returns, the others work out that it may have.
     for (id, file) in [(1, &two), (2, &one), (3, &one)] {
         let record = Record { prepared: prepared.clone().filter(|_| id > 1), settled: ballot.epoch };
         world.boot(NodeId(id), File { text: file.clone(), record });
@@ -214,12 +214,12 @@ fn a_power_failure_after_all_said_yes() {
 #[test]
 fn texts_that_people_made_by_hand() {
     let one = text(1, "");
-    // Stopped nodes, one of which got the new file.
+    // While all nodes were stopped, one of them got the new file.
     let mut world = World::new([one.clone(), one.clone(), text(4, "")]);
     world.view(&[1, 2, 3], &[]);
     assert_eq!(world.texts(), [&text(4, ""); 3]);
 
-    // The same version with another text: the cluster's holds.
+    // If the version is the same but the text differs, the cluster's text wins.
     world.view(&[1, 2], &[1, 2]);
     world.boot(NodeId(3), File { text: text(4, "mine"), record: Record::default() });
     world.view(&[1, 2, 3], &[1, 2]);
@@ -229,7 +229,7 @@ fn texts_that_people_made_by_hand() {
     };
     assert!(says(&world, 1) && says(&world, 2) && says(&world, 3), "{:?}", world.lines);
 
-    // A newer one is offered to all, and its node is not used where somebody refuses it.
+    // A newer file is proposed to all members. If any member rejects it, the node that has it is not used.
     world.view(&[1, 2], &[1, 2]);
     world.boot(NodeId(3), File { text: text(9, "mine"), record: Record::default() });
     world.against.insert(NodeId(2), "no".into());
@@ -246,7 +246,7 @@ fn texts_that_people_made_by_hand() {
 fn a_number_that_was_given_out_elsewhere() {
     let (one, three) = (text(1, ""), text(3, "of web3 alone"));
     let mut world = World::new([one.clone(), one.clone(), three.clone()]);
-    // The others went on, and know of the third one's change no more than that.
+    // The other nodes continued, and know only the version of node 3's change.
     let taken = Taken::from(Version::of(3, &three));
     world.node(1).taken = taken;
     world.node(2).taken = taken;
@@ -256,12 +256,12 @@ fn a_number_that_was_given_out_elsewhere() {
     let why = |proposed| Err(UpdateError::NotNewer { current: 3, proposed }.into());
     assert_eq!(world.ask(1, &text(3, "another")), why(3));
     assert_eq!(world.ask(1, &text(2, "")), why(2));
-    // Whoever does not know it asks the one who does.
+    // A node that does not know that the version is taken learns it from a node that does.
     world.node(1).taken = Taken::default();
     let said = world.ask(1, &text(3, "another")).unwrap_err();
     assert!(matches!(&said, Objection::Refused(why) if why.starts_with("web2: Proposed")), "{said}");
     assert_eq!(world.texts()[..2], [&one; 2]);
-    // It comes back with the third one.
+    // The configuration comes back with node 3.
     world.node(1).taken = taken.and(Version::of(4, "lost").into());
     world.node(2).taken = world.node(1).taken;
     world.view(&[1, 2, 3], &[1, 2]);

@@ -1,4 +1,4 @@
-//! What becomes of the text.
+//! Tests of how commands change the text of cluster.conf.
 
 use serde_json::{Value, json};
 
@@ -167,7 +167,7 @@ fn each_answer_can_be_json() {
     assert_eq!(node.text(), before);
 }
 
-/// Two supplies at one switch, as the guides of RHCS have them.
+/// Two power supplies on one switch, as in the RHCS guides.
 const TWO_SUPPLIES: &str = r#"<cluster name="shop" config_version="1"><clusternodes>
 <clusternode name="n1" nodeid="1"><fence><method name="1">
   <device name="apc" port="1" action="off" delay="5"/><device name="apc" port="2" action="off"/>
@@ -177,7 +177,7 @@ const TWO_SUPPLIES: &str = r#"<cluster name="shop" config_version="1"><clusterno
 </clusternodes><fencedevices><fencedevice name="apc" agent="fence_nosuch" passwd="old"/></fencedevices></cluster>
 "#;
 
-/// For each node, what its methods say to their devices.
+/// Returns, for each node, the parameters that its methods pass to their devices.
 fn said_to_devices(node: &Node) -> Vec<String> {
     let device = |d: &ha_conf::MethodDevice| d.parameters.values().cloned().collect::<Vec<_>>().join("/");
     let method = |m: &ha_conf::Method| m.devices.iter().map(device).collect::<Vec<_>>().join("+");

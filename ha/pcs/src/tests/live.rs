@@ -1,4 +1,4 @@
-//! Against a played plinthd, which takes configurations as a cluster does.
+//! Tests against a mock plinthd that accepts configurations as a cluster does.
 
 use std::sync::{Arc, Mutex};
 
@@ -12,13 +12,13 @@ use super::{EMPTY, Node};
 #[derive(Default)]
 struct Played {
     text: String,
-    /// The greatest version that was given out.
+    /// The highest version that has been allocated.
     taken: u64,
-    /// Where all runs that may; nowhere without it.
+    /// The node that runs all enabled resources. If `None`, nothing runs.
     host: Option<&'static str>,
     failures: Vec<FailureStatus>,
     unsettled: bool,
-    /// Each text that became valid, and each wish.
+    /// Each accepted configuration and each service request.
     history: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! The commands as whole programs, below a root of their own: on files, and against a played plinthd.
+//! End-to-end tests of the commands, each in its own root directory, on files and against a mock plinthd.
 
 mod files;
 mod live;
@@ -31,7 +31,7 @@ impl Node {
         node
     }
 
-    /// `@` in `line` stands for the root.
+    /// Runs a command. `@` in `line` stands for the root directory.
     fn run_with(&self, line: &str, input: &str) -> Said {
         let line = line.replace('@', &format!("{}/", self.0.dir().display()));
         let args = crate::words::script(&line).unwrap().remove(0).1;
@@ -43,7 +43,7 @@ impl Node {
         self.run_with(line, "")
     }
 
-    /// Each of the lines succeeds; gives what they have said.
+    /// Runs each line, asserts that it succeeds, and returns the combined output.
     #[track_caller]
     fn ok(&self, lines: &str) -> String {
         let mut all = String::new();
@@ -55,7 +55,7 @@ impl Node {
         all
     }
 
-    /// The line is refused with these words, and the node's file stays as it is.
+    /// Asserts that the command fails with an error that contains `words`, and that the node's file is unchanged.
     #[track_caller]
     fn refuses(&self, line: &str, words: &str) {
         let (before, (code, _, err)) = (self.text(), self.run(line));

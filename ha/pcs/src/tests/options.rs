@@ -8,7 +8,7 @@ use crate::pcs::table::{COMMANDS, Command, Run};
 
 const MANUAL: &str = include_str!("../../../../docs/reference/pcs.md");
 
-/// Operands that take a command as far as its options. Commands that are not listed get none.
+/// The operands that each command needs in order to reach its option handling. Commands that are not listed get none.
 const OPERANDS: &[(&str, &str)] = &[
     ("cluster start", "absent"),
     ("cluster stop", "absent"),
@@ -27,7 +27,8 @@ const OPERANDS: &[(&str, &str)] = &[
     ("stonith describe", "fence_absent"),
 ];
 
-/// `Session::work` applies these for commands that change the configuration. Any other command has to be listed with those it applies.
+/// `Session::work` applies these options for commands that change the configuration. Any other command must be listed in
+/// `APPLIED` with the options that it applies.
 const SESSION_OPTIONS: [&str; 3] = ["--wait", "--dry-run", "--force"];
 const APPLIED: &[(&str, &str)] = &[
     ("cluster start", "--wait"),

@@ -1,4 +1,4 @@
-//! Sequences of commands as people have them in their scripts.
+//! Tests with command sequences that are typical of users' scripts.
 
 use ha_conf::rm::{OnFail, Operation, Role, Score};
 
@@ -7,7 +7,7 @@ use super::{EMPTY, Node};
 #[test]
 fn a_replica_with_a_file_system_is_made_in_a_copy() {
     let node = Node::with(EMPTY);
-    // That agent is described by the one binary, which this is not.
+    // Only the `plinth` binary has this agent's metadata, and the test binary does not.
     let said = node.ok("pcs cluster cib @F
         pcs -f @F resource create D ocf:linbit:drbd drbd_resource=r0 op monitor interval=60s --force
         pcs -f @F resource promotable D promoted-max=1 clone-max=2 notify=true

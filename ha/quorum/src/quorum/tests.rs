@@ -15,7 +15,7 @@ fn ids(members: &[u32]) -> Vec<NodeId> {
     members.iter().map(|&n| NodeId(n)).collect()
 }
 
-/// Nodes that go from view to view together, and who holds the device.
+/// Nodes that go through a sequence of views, and the holder of the quorum device.
 struct Cluster(BTreeMap<NodeId, Quorum>, Option<NodeId>);
 
 impl Cluster {
@@ -23,7 +23,8 @@ impl Cluster {
         Cluster(rules.votes.keys().map(|&id| (id, Quorum::new(rules.clone(), &[]))).collect(), None)
     }
 
-    /// A view of `members`; `accepted` say how many of them store it, and whether it is there then.
+    /// Proposes a view of `members`, and returns whether it is quorate. The first `accepted` members store it, and it is
+    /// installed only if all do.
     fn view(&mut self, members: &[NodeId], continues: bool, accepted: usize) -> bool {
         let known: Vec<_> = members.iter().map(|id| (*id, self.0[id].knowledge())).collect();
         let device = self.1.is_some_and(|holder| members.contains(&holder));
@@ -44,7 +45,7 @@ impl Cluster {
         self.view(&ids(members), true, usize::MAX)
     }
 
-    /// The members of a view do not expect the others any more.
+    /// Makes the members stop expecting the votes of absent nodes.
     fn give_up(&mut self, members: &[NodeId]) {
         for id in members {
             let node = self.0.get_mut(id).unwrap();
@@ -112,7 +113,7 @@ fn expected_votes_by_hand_never_make_two_sides() {
     assert!(c.all(&[1, 2, 3, 4]));
     assert_eq!(counted(&c, 1), (4, 4, 3), "it came back, and is expected again");
 
-    // The quorum device is lost, and somebody says so.
+    // The quorum device is lost, and an operator lowers the expected votes.
     let mut c = Cluster::new(&rules(4, 3));
     c.1 = Some(NodeId(4));
     assert!(c.all(&[1, 2, 3, 4]) && !c.all(&[1, 2, 3]));
@@ -125,7 +126,7 @@ fn expected_votes_by_hand_never_make_two_sides() {
     assert_eq!(counted(&c, 2), (6, 6, 4));
 }
 
-/// The last ones went on with the quorum disk until they were stopped, and cluster.conf has none when they start.
+/// The last nodes relied on the quorum disk until they were stopped, and cluster.conf no longer has the disk when they restart.
 #[test]
 fn a_cluster_starts_without_the_disk_that_it_had() {
     let mut c = Cluster::new(&rules(3, 2));
@@ -148,7 +149,7 @@ fn a_fenced_node_does_not_vote_elsewhere() {
     assert!(c.all(&[1, 2, 3, 4, 5]) && c.all(&[1, 2, 3]));
     c.fence(&[1, 2, 3], 4);
     c.fence(&[1, 2, 3], 5);
-    // Before it is agreed that they do not count, they do.
+    // The fenced nodes' votes count until the cluster has agreed to remove them.
     assert!(!c.all(&[1, 2]) && c.all(&[1, 2, 3]) && c.all(&[1, 2]));
     assert!(!c.all(&[3, 4, 5]), "two of them were voted out, and one is not enough");
 }
@@ -182,7 +183,7 @@ fn one_after_the_other_is_lost_and_the_last_man_stands() {
         }
         assert!(!c.all(&[3, 4, 5, 6, 7, 8]), "they are six of eight, and know that others went on");
         assert_eq!((c.all(&[2]), c.all(&[1])), (false, tie));
-        // Who comes back is expected again.
+        // A node that returns is expected again.
         assert!(c.all(&[1, 2, 3, 4]));
         assert_eq!(c.0[&NodeId(3)].status().expected, 4);
     }
@@ -197,7 +198,7 @@ fn after_all_were_off_any_two_of_three_start() {
             let left: Vec<u32> = (1..=3).filter(|n| *n != gone).collect();
             assert!(c.all(&left));
             c.fence(&left, gone);
-            // The second one goes before the next view is everywhere, or after that.
+            // The second node leaves either before or after all members have stored the next view.
             c.view(&ids(&left), true, stays);
             c.all(&left[1..]);
             for absent in 1..=3 {
@@ -224,8 +225,8 @@ fn ties_and_waiting_for_all() {
     assert!(c.all(&[2, 3]));
 }
 
-/// Whatever is interrupted at whatever point, and whoever holds the device: two views that are wholly there are never both
-/// quorate. The device remembers what its holder stored, for the next one.
+/// Two fully installed views are never both quorate, wherever view changes are interrupted and whichever node holds the device.
+/// The device preserves its holder's state for the next holder.
 #[test]
 fn never_two_quorate_sides() {
     let mut by_device = 0;
@@ -235,7 +236,7 @@ fn never_two_quorate_sides() {
         let device = if seed % 2 == 0 { 0 } else { 1 + random.below(u64::from(n)) as u32 };
         let mut c = Cluster::new(&rules(n, device));
         let (mut memory, mut term) = (Vec::new(), 0);
-        // In which view each node is; where that is quorate by the device alone, in whose term.
+        // For each node: its view, whether the view is quorate, and the holder's term if quorum depends on the device.
         let mut place: BTreeMap<NodeId, (u32, bool, Option<u32>)> = BTreeMap::new();
         for step in 0..60 {
             let all = ids(&(1..=n).collect::<Vec<_>>());
@@ -253,7 +254,7 @@ fn never_two_quorate_sides() {
             let accepted = if random.below(2) == 0 { usize::MAX } else { random.below(8) as usize };
             let known: Vec<_> = members.iter().map(|id| (*id, c.0[id].knowledge())).collect();
             let without = Case { members: &members, left_cleanly: &[], known: &known, continues: true };
-            // Where the device decides, it has to remember the view.
+            // If the device's votes are decisive, the device must store the view.
             let needed = !c.0[&members[0]].judge(&without, false).quorate;
             let quorate = c.view(&members, true, accepted);
             let whole = accepted >= members.len();
@@ -265,7 +266,7 @@ fn never_two_quorate_sides() {
             for id in &members {
                 let stands = (quorate && whole && !c.0[id].would_go_on(false)).then_some(term);
                 by_device += u32::from(stands.is_some());
-                // Who promised another view has left the one before.
+                // A node that has promised to join another view has left its previous one.
                 place.insert(*id, (step, quorate && whole, stands));
             }
             let there = |p: &(u32, bool, Option<u32>)| p.1 && p.2.is_none_or(|t| t == term);
@@ -330,7 +331,7 @@ fn node_that_left_first_is_told_that_the_witness_cannot_give_it_quorum() {
     let first = c.0.get_mut(&NodeId(1)).unwrap();
     let why = first.status().why;
     assert!(why.contains("node 1 has no vote") && !why.contains("quorum device"), "{why}");
-    // The repair that `plinth cluster explain` names.
+    // Apply the repair that `plinth cluster explain` suggests.
     first.set_expected(1).unwrap();
     assert!(first.would_go_on(true));
     c.1 = Some(NodeId(1));

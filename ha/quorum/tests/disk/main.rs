@@ -1,4 +1,4 @@
-//! The quorum disk's machine: its rules, and whatever a disk can do to it.
+//! Tests of the quorum disk state machine: its rules, and its behavior under disk faults.
 #![allow(clippy::unwrap_used)]
 
 mod world;
@@ -17,7 +17,7 @@ fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
-/// All of them run, and node 1 is the master.
+/// Starts all nodes and waits until node 1 is the master.
 fn started(nodes: u32, seed: u64) -> World {
     let mut w = World::new(nodes, seed);
     (1..=nodes).for_each(|id| w.start(id));
@@ -35,7 +35,7 @@ fn the_lowest_is_master_and_another_one_follows_it() {
 
     w.stop(1);
     let took = w.master(2);
-    // tko and a half intervals, the differences of clocks, and an interval each for a bid and its votes.
+    // Allow for tko and a half intervals, clock drift, and one interval each for the bid and its votes.
     assert!((3500..9000).contains(&took), "{took} ms");
     w.run(seconds(8));
     assert!(
@@ -45,12 +45,12 @@ fn the_lowest_is_master_and_another_one_follows_it() {
     );
     assert_eq!(w.all[&2].killed, [NodeId(1)]);
 
-    // It comes back, and is not the master for that.
+    // Node 1 returns, but does not become the master again.
     w.start(1);
     w.run(seconds(10));
     assert_eq!(w.holders(), [2]);
     assert!(w.said(2, "Node 1 is UP"));
-    // Who ends says so, and nobody waits for its lease.
+    // A master that shuts down announces it, so the others do not wait for its lease to expire.
     w.call(2, Disk::shut_down);
     let took = w.master(1);
     assert!(took < 5000, "{took} ms");
@@ -68,7 +68,7 @@ fn a_master_that_is_proven_dead_is_followed_at_once() {
     assert!(took < 4500, "{took} ms: the lease is not waited for");
 }
 
-/// Storage may refuse a node that runs on, and that still writes to the quorum disk.
+/// A node that is fenced by storage may keep running and keep writing to the quorum disk.
 #[test]
 fn a_fenced_master_that_writes_on_is_followed_once_it_let_go() {
     let mut w = started(3, 8);
@@ -77,14 +77,14 @@ fn a_fenced_master_that_writes_on_is_followed_once_it_let_go() {
     }
     w.run(seconds(20));
     assert_eq!(w.holders(), [1]);
-    // It hears that it was fenced, and has no use for the votes until it is back.
+    // Node 1 learns that it was fenced, and has no use for the votes until it rejoins.
     w.call(1, |d, cx| d.side(cx, Side::default()));
     w.master(2);
     w.run(seconds(20));
     assert_eq!(w.holders(), [2]);
 }
 
-/// Nodes may have been started with different times.
+/// Nodes may have been started with different timeouts.
 #[test]
 fn who_follows_waits_for_as_long_as_the_side_of_the_last_master_goes_on() {
     let mut w = started(3, 9);
@@ -120,11 +120,11 @@ fn a_low_score_and_a_side_that_has_no_use_for_it_let_go() {
     let why = &w.all[&1].let_go[0];
     assert_eq!(why, "Score insufficient for master operation (0/1; required=1); downgrading");
     w.run(seconds(5));
-    // Node 2 is alone; 1, 3 and 4 could go on with the disk.
+    // Node 2 is alone, while nodes 1, 3 and 4 would be quorate with the disk.
     w.call(1, |d, cx| d.scored(cx, 1));
     w.call(2, |d, cx| d.side(cx, Side::default()));
     w.master(1);
-    // Where nobody has a use for it, it stays where it is.
+    // If no partition can use the disk's votes, the master stays the same.
     for id in [1, 3, 4] {
         w.call(id, |d, cx| d.side(cx, Side::default()));
     }
@@ -167,8 +167,8 @@ fn old_foreign_and_torn_slots_are_no_signs_of_life() {
     }
 }
 
-/// Whatever happens to the disk, the nodes and their clocks: there is one holder at most, and it knows what those before it
-/// had written down. And once the faults end, there is a master again.
+/// Under any faults of the disk, the nodes and their clocks, there is at most one holder, and it knows the state that earlier
+/// holders persisted. After the faults end, a master is elected again.
 #[test]
 fn never_two_holders() {
     let mut masters = 0;

@@ -1,5 +1,5 @@
-//! Machines on a disk that they share: it is slow, hangs, tears, loses and delays writes; nodes are paused, cut off from it and
-//! started anew, and their clocks differ.
+//! Simulated hosts that share a disk. The disk is slow, hangs, and tears, loses and delays writes. Nodes are paused, disconnected
+//! from the disk and restarted, and their clocks drift.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use world::{Clock, Dice, Timeline, Turn};
 const MS: Duration = Duration::from_millis(1);
 const HANDOVER: Duration = Duration::from_secs(2);
 
-/// What a machine asked the disk for.
+/// A host's request to the disk.
 enum Io {
     Read { offset: u64, bytes: usize },
     Write { offset: u64, data: Vec<u8> },
 }
 
-/// The disk is done with that of this life of a machine.
+/// A completed disk request, with the host and the incarnation that submitted it.
 struct Done(u32, u64, Io);
 
 #[derive(Default)]
@@ -30,9 +30,9 @@ pub struct Machine {
     clock: Clock,
     waits: bool,
     pub paused: Mono,
-    /// It cannot reach the disk.
+    /// The host cannot reach the disk.
     pub cut: bool,
-    /// By its own clock.
+    /// When the host's lease on the disk expires, by its own clock.
     holds: Option<Mono>,
     pub side: Side,
     log: Vec<String>,
@@ -46,11 +46,11 @@ pub struct World {
     pub random: SeededRandom,
     pub bytes: Vec<u8>,
     pub all: BTreeMap<u32, Machine>,
-    /// Writes tear, get lost and come late.
+    /// Whether writes are torn, lost and delayed.
     pub faults: bool,
-    /// The last that the disk said it remembers.
+    /// The latest number that the disk confirmed as persisted.
     remembered: u64,
-    /// The last that it was asked to.
+    /// The latest number that the disk was asked to persist.
     pub number: u64,
 }
 
@@ -113,7 +113,7 @@ impl World {
         self.call(id, |d, cx| d.side(cx, side));
     }
 
-    /// A crash: what it wrote may still arrive. Says which life ended.
+    /// Crashes a node, and returns the incarnation that ended. Its write in flight may still reach the disk.
     pub fn stop(&mut self, id: u32) -> u64 {
         let m = self.at(id);
         (m.disk, m.holds, m.ended, m.waits) = (None, None, false, false);
@@ -137,7 +137,7 @@ impl World {
             Output::Write { offset, data } => self.begin(id, Io::Write { offset, data }),
             Output::Holds { until, memory } => {
                 if m.holds.is_none() {
-                    // A new holder knows all that those before had written down.
+                    // A new holder must know everything that earlier holders persisted.
                     let last = memory.try_into().map_or(0, u64::from_le_bytes);
                     assert!(last >= remembered, "node {id} starts from {last}, not {remembered}");
                 }
@@ -167,7 +167,7 @@ impl World {
         self.time.after(time, done);
     }
 
-    /// What a write leaves on the disk: all, or some of its sectors.
+    /// Applies a write to the disk: all of it if `whole` is set, otherwise a random subset of its sectors.
     fn arrive(&mut self, offset: u64, data: &[u8], whole: bool) {
         for (n, sector) in data.chunks(512).enumerate() {
             if whole || self.random.one_in(2) {
@@ -181,7 +181,7 @@ impl World {
         let now = self.now();
         let m = self.at(id);
         if m.disk.is_none() || m.life != life {
-            // What a crashed node had written.
+            // The write of a crashed node may still reach the disk.
             if let Io::Write { offset, data } = io {
                 let whole = !self.random.one_in(3);
                 self.arrive(offset, &data, whole);
@@ -203,7 +203,7 @@ impl World {
                 self.call(id, |d, cx| d.read_done(cx, if fails { Err(error()) } else { Ok(data) }));
             }
             Io::Write { offset, data } => {
-                // An error says nothing about what is on the disk.
+                // After a write error, the data on the disk is undefined.
                 if !cut {
                     self.arrive(offset, &data, !fails);
                 }
@@ -241,12 +241,12 @@ impl World {
         self.all.iter().filter(|(id, m)| holds(m, id)).map(|(id, _)| *id).collect()
     }
 
-    /// The last lines of all.
+    /// Returns the last log lines of each node.
     pub fn logs(&self) -> BTreeMap<u32, &[String]> {
         self.all.iter().map(|(id, m)| (*id, &m.log[m.log.len().saturating_sub(12)..])).collect()
     }
 
-    /// Waits until that one is the master; says after how long, ms.
+    /// Waits until node `id` is the master, and returns the elapsed milliseconds.
     pub fn master(&mut self, id: u32) -> u64 {
         let began = self.now();
         while self.holders() != [id] {

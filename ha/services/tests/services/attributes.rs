@@ -4,7 +4,7 @@ use ha_conf::draft::Draft;
 use ha_conf::rm::{self, Kind, Reading};
 use ha_kit::services::cluster;
 
-/// Has each element once on a line of its own, followed by the resources that constraints can name.
+/// Contains each element once on its own line, followed by the resources that constraints can refer to.
 const RM: &str = r#"<rm>
 <node name="n1"/>
 <op-defaults/>
@@ -62,7 +62,7 @@ fn every_accepted_attribute_is_read_or_reported() {
         names.extend(rm::properties().filter(|_| element == "rm").map(str::to_owned));
         for name in names.iter().filter(|name| !HARMLESS.contains(&name.as_str())) {
             let differs = |value| read_with(element, name, value).is_ok_and(|reading| reading != base);
-            // A bare `node` says nothing, whichever node it names.
+            // A `node` element with only a name has no effect, whichever node it names.
             assert!(
                 VALUES.split(' ').any(differs) || (element, &**name) == ("node", "name"),
                 "{element} ignores {name}"

@@ -1,4 +1,4 @@
-//! Plans as they are written down: steps of one wave with commas between them, waves with `|`.
+//! Tests with expected plans in text form. Commas separate the steps of one wave, and `|` separates waves.
 
 use base::NodeId;
 use ha_conf::rm::{Operation, Rm, Role};
@@ -22,7 +22,7 @@ impl Cluster {
         cluster
     }
 
-    /// Carries the next plan out.
+    /// Carries out the next plan and returns it as text.
     fn go(&mut self) -> String {
         let plan = plan(&self.rm, &self.state);
         self.state.carry_out(&plan);
@@ -34,7 +34,8 @@ impl Cluster {
             .join(" | ")
     }
 
-    /// An operation of the resource whose name ends so fails, a second after what was before.
+    /// Advances time by one second, fails an operation of the resource whose name ends in `name`, and carries out the resulting
+    /// plan.
     fn fail(&mut self, name: &str, operation: Operation) -> String {
         self.state.now_ms += 1000;
         let instance =

@@ -1,4 +1,4 @@
-//! From the text of a cluster.conf to plans: its reading, cases that hurt people, and random configurations.
+//! Tests from cluster.conf text to plans: parsing, scenarios that commonly cause trouble, and random configurations.
 #![allow(clippy::unwrap_used)]
 
 mod attributes;

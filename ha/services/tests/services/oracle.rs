@@ -1,4 +1,4 @@
-//! What has to hold, said of a state alone and without a look at how plans are made.
+//! Invariants that are checked on the state alone, independently of how plans are computed.
 
 use base::NodeId;
 use ha_conf::rm::{Operation, Order, OrderKind, Rm, Role, Score};
@@ -105,7 +105,7 @@ impl Oracle<'_> {
         }
     }
 
-    /// Addresses and file systems of a group start beside the one before them.
+    /// Returns whether the prerequisite is met. Addresses and file systems in a group start concurrently with the preceding one.
     fn is_on_its_way(&self, needs: usize, resource: usize, role: Role, instance: &Instance) -> bool {
         let is_address = |r: usize| self.rm.resources[r].agent == "ocf:heartbeat:IPaddr2";
         self.has(needs, role, instance) || is_address(needs) && is_address(resource)
@@ -142,7 +142,7 @@ impl Oracle<'_> {
             self.mandatory().filter(|o| o.symmetrical && (o.needed, o.first_role) == (resource, role))
         {
             let mut then = self.on(order.then.start, order.then_role);
-            // Without quorum, what a lost node has is the other side's business.
+            // Without quorum, the resources of a failed node are the other partition's responsibility.
             then.retain(|node| self.state.quorate || self.state.nodes[node] != Presence::Lost);
             let is_last_here =
                 self.on(resource, role).iter().filter(|node| **node == instance.node).count() == 1;
@@ -159,7 +159,7 @@ impl Oracle<'_> {
         }
     }
 
-    /// What could not be demoted stays promoted until its stop.
+    /// An instance whose demotion failed stays promoted until it is stopped.
     fn is_stuck(&self, resource: usize, role: Role) -> bool {
         let mut runs = self
             .state
@@ -169,7 +169,8 @@ impl Oracle<'_> {
         role == Role::Promoted && runs.any(|(_, run)| matches!(run.failed, Some((Operation::Demote, _))))
     }
 
-    /// Panics unless all is as the configuration says. For a quorate cluster at rest in which everything may be touched.
+    /// Panics unless the state matches the configuration. The cluster must be quorate and settled, and all resources must be
+    /// managed.
     pub fn at_rest(&self) {
         let rm = self.rm;
         for (instance, run) in &self.state.running {
@@ -217,7 +218,7 @@ impl Oracle<'_> {
         self.nothing_is_forgotten();
     }
 
-    /// What nothing speaks against runs.
+    /// Checks that every service runs unless something prevents it.
     fn nothing_is_forgotten(&self) {
         let (rm, state) = (self.rm, self.state);
         let is_exclusive = rm.services.iter().any(|service| service.tree.is_some_and(|tree| tree.exclusive));

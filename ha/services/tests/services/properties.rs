@@ -1,4 +1,5 @@
-//! Random configurations, one accident after the other. Each plan is carried out in a random order that it allows, and steps fail.
+//! Property tests with random configurations and successive faults. Each plan is carried out in a random valid order, and some
+//! steps fail.
 
 use base::random::SeededRandom;
 use base::{Entropy, NodeId};
@@ -8,7 +9,7 @@ use plinth_ha_services::{Action, Plan, Presence, Severity, State, explain, plan}
 
 use crate::oracle::Oracle;
 
-/// Accidents of one seed.
+/// The number of rounds of faults per seed.
 const ACCIDENTS: usize = 12;
 
 struct World {
@@ -17,7 +18,7 @@ struct World {
     text: String,
     rm: Rm,
     state: State,
-    /// What has happened, for who reads a failure.
+    /// The event log, which is printed if the test fails.
     log: Vec<String>,
 }
 
@@ -71,7 +72,7 @@ impl World {
             }
             6 if self.mix.holds && !self.state.frozen.remove(&name) => drop(self.state.frozen.insert(name)),
             7 if self.below(2) == 0 => {
-                // Another configuration, in which names mean other things.
+                // Switch to a new configuration, in which the same names refer to different resources.
                 self.text = random(self.random.next_u64(), self.mix);
                 self.rm = ha_conf::rm::read(&self.text).unwrap().rm;
                 self.state.promotion = State::empty(&self.rm).promotion;
@@ -96,7 +97,7 @@ impl World {
         }
     }
 
-    /// Whether all of it succeeded.
+    /// Carries out the plan, and returns whether all steps succeeded.
     fn carry_out(&mut self, plan: &Plan) -> bool {
         let mut is_done = vec![false; plan.steps.len()];
         for _ in 0..plan.steps.len() {

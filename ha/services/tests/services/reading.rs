@@ -1,4 +1,4 @@
-//! What `rm` says, and what is said of it.
+//! Tests of parsing the `rm` section and of the resulting diagnostics.
 
 use ha_conf::Problem;
 use ha_conf::draft::Draft;

@@ -1,5 +1,5 @@
-//! Property tests. Random ipvsadm changes are compared with a model. Mixed with files, checks and restarts, they must send
-//! connections only to listed servers with a non-zero weight.
+//! Property tests. Random ipvsadm changes are compared with a model. Mixed with files, checks and restarts, they must keep
+//! invariant I13 of tests/sim/src/lvs: no new connection goes to a server with weight 0.
 
 use proptest::prelude::*;
 

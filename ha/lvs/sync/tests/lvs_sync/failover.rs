@@ -1,4 +1,4 @@
-//! Tests that established flows keep their server, whichever director forwards them.
+//! Tests invariant I13 of tests/sim/src/lvs: established flows keep their server, whichever director forwards them.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Random changes and packets, to the table and to a model that keeps lists and counts them anew for each question.
+//! Applies random changes and packets to the table, and to a model that stores plain lists and recounts them for each query.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ struct Model {
     list: Vec<Server>,
     kept: Vec<Kept>,
     ids: u32,
-    /// Of rr and wrr: the server that was taken last.
+    /// The server that rr or wrr chose last.
     last: Option<SocketAddr>,
     level: i64,
 }
@@ -64,7 +64,7 @@ impl Model {
         };
     }
 
-    /// Of the schedulers that have tests of their own, it is only asked that they take a server with a weight.
+    /// Chooses a server. Schedulers that have their own tests only need to choose one with a non-zero weight.
     fn choose(&mut self, scheduler: Scheduler, theirs: Option<SocketAddr>) -> Option<SocketAddr> {
         let open: Vec<Server> = self.list.iter().copied().filter(|s| s.weight > 0).collect();
         open.first()?;
@@ -180,7 +180,7 @@ impl Model {
         self.step(place, Direction::Inbound, flags, rig.ms)
     }
 
-    /// Where a template and its last connection are due together, either may be looked at first.
+    /// Expires entries. If a template and its last connection expire together, the table may process either first.
     fn expire(&mut self, now_ms: u64, theirs: &[Connection]) {
         let held = |kept: &[Kept]| kept.iter().filter_map(|k| k.template).collect::<BTreeSet<u32>>();
         let before = held(&self.kept);
@@ -228,7 +228,7 @@ fn act(rig: &mut Rig, model: &mut Model, random: &mut SeededRandom) {
             model.kept.retain(|k| k.c.server != server(n) || stays(&k.c));
         }
         9..14 => {
-            // Whole ticks of the table's timers.
+            // Advance by whole ticks of the table's timers.
             rig.ms += 8000 * random.pick(&[1, 1, 2, 8, 40, 500]);
             rig.table.tend(rig.now()).unwrap();
             model.expire(rig.ms, &rig.all());
@@ -264,7 +264,7 @@ fn the_table_does_what_the_model_does() {
         let protocol = random.pick(&[Protocol::Tcp, Protocol::Tcp, Protocol::Udp]);
         let forward = random.pick(&[Forward::Nat, Forward::Route]);
         let service = Rig::new(protocol, Scheduler::ALL[seed as usize % 13].0, forward, &[]).service;
-        // With little room, chains are long.
+        // A small capacity makes the hash chains long.
         let mut rig = Rig::of(service, 64, forward, &[]);
         let mask = Family::Inet.mask(random.pick(&[30, 32]));
         rig.change(|service| {

@@ -1,4 +1,4 @@
-//! What a table tells, and what it adopts.
+//! Tests of the changes that a table reports and the entries that it adopts.
 
 use lvs_model::{Connection, Ending, Family, Forward, Persistence, Plane, Protocol, Scheduler, State};
 use plinth_lvs_table::CHANGES_MAX;
@@ -96,7 +96,7 @@ fn the_later_packet_decides_between_two_directors() {
     rig.pass(10);
     let own = rig.all()[0];
     let other = |expires_ms| Connection { server: server(1), expires_ms, ..own };
-    // Older ones, and one whose age is unknown.
+    // Older entries, and one of unknown age.
     for told in
         [Connection { state: State::FinWait, expires_ms: 100_000, ..own }, other(880_000), other(901_000)]
     {

@@ -1,4 +1,4 @@
-//! Each scheduler by an example.
+//! Example-based tests of each scheduler.
 
 use lvs_model::{Family, Forward, Plane, Scheduler, Server, Service, ServiceKey, Tuple, WEIGHT_MAX};
 use plinth_lvs_table::{MH_BUCKETS, Wrr, dh_bucket, mh_bucket, mh_order, sh_bucket, sh_order};
@@ -109,7 +109,7 @@ fn marked(scheduler: Scheduler, weights: &[u32]) -> Rig {
     )
 }
 
-/// Where new clients of one destination go.
+/// Returns the servers chosen for `count` new clients of one destination.
 fn ask(rig: &mut Rig, destination: u8, count: usize) -> Vec<u8> {
     let one = |_| {
         rig.clients += 1;

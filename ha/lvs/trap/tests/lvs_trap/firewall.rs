@@ -1,4 +1,4 @@
-//! The host's firewall and routing decide about new connections, as they do with ip_vs.
+//! Tests that the host's firewall and routing apply to new connections, as they do with ip_vs.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
@@ -40,7 +40,7 @@ fn bans_in_prerouting_and_input_stop_new_connections_needs_root() {
             };
             net.client.udp(any(family, 0)).send_to(b"x", service).unwrap();
             banned(1);
-            // It gives up before it would repeat its SYN.
+            // The attempt times out before its SYN would be retransmitted.
             let attempt = || TcpStream::connect_timeout(&service, std::time::Duration::from_millis(1));
             net.client.run(attempt).unwrap_err();
             banned(2);
@@ -107,7 +107,7 @@ fn saved_ruleset_loads_on_a_host_without_interfaces_and_is_cleaned_up_needs_root
     for family in FAMILIES {
         net.serve(at(family, 9, 1, 80), at(family, 2, 2, 8080), Forward::Nat);
     }
-    // The chain that the last release leaves behind.
+    // The previous release leaves this chain behind.
     net.director.sh("nft 'table netdev plinth_lvs { chain stamp { type filter hook egress device plinth-lvs priority 1000; drop; }; }'");
     net.start();
     net.set();

@@ -1,4 +1,4 @@
-//! Real TCP and UDP through the trap and the daemon's own table, on veth with its offloads.
+//! Tests with real TCP and UDP traffic through the trap and the daemon's own table, on veth with offloads enabled.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
@@ -108,7 +108,7 @@ fn servers_and_clients_on_the_director_needs_root() {
             assert_eq!(exchange(&net.client, service(port), &net.director, listens), ip(family, 1, 2));
             exchange(&net.director, service(port), &net.director, listens);
         }
-        // Directly, as a health check does.
+        // Connect directly, as a health check does.
         exchange(&net.director, loopback(family, 8085), &net.director, loopback(family, 8085));
         exchange(&net.client, at(family, 2, 1, 8082), &net.director, at(family, 2, 1, 8082));
         net.serve(service(87), at(family, 2, 2, 8087), Forward::Nat);
@@ -122,7 +122,7 @@ fn servers_and_clients_on_the_director_needs_root() {
     assert!(!left.contains("plinth") && !left.contains("127.0.0.1"), "{left}");
 }
 
-/// All of the server's packets are caught here, since it serves all ports.
+/// The service covers all ports, so all of the server's packets are trapped.
 #[test]
 fn what_is_no_services_goes_on_through_a_stateful_firewall_needs_root() {
     let mut net = Net::new();
@@ -186,7 +186,7 @@ fn without_a_daemon_nothing_is_reset_and_the_rest_of_the_machine_works_needs_roo
         for mut end in flows.iter().flat_map(|(near, far)| [near, far]) {
             end.write_all(b"x").unwrap();
         }
-        // These come behind those on the same wires.
+        // These exchanges follow the writes above on the same links.
         exchange(&net.director, server, &net.server, server);
         exchange(&net.client, server, &net.server, server);
         exchange(&net.client, at(family, 9, 1, 22), &net.director, at(family, 9, 1, 22));
@@ -209,7 +209,7 @@ fn refusals_reach_the_client_needs_root() {
         for protocol in BOTH {
             net.add(ServiceKey::Port { protocol, address: at(family, 9, 2, 80) }, None);
         }
-        // Nobody listens on these.
+        // Nothing listens on these ports.
         net.serve(at(family, 9, 2, 81), at(family, 2, 2, 8081), Forward::Nat);
         net.serve(at(family, 9, 2, 82), at(family, 2, 2, 8082), Forward::FullNat);
         net.serve(at(family, 9, 2, 83), at(family, 2, 1, 8083), Forward::Nat);
@@ -284,7 +284,7 @@ fn what_somebody_takes_away_is_made_again_needs_root() {
         "nft flush table ip plinth_lvs; ip rule del pref 19542",
         "ip link set plinth-lvs down",
         "ip link del plinth-lvs",
-        // As a firewall does that was saved with our tables in it.
+        // Restore a firewall ruleset that was saved with our tables in it.
         "rules=$(nft list ruleset); printf 'flush ruleset\n%s\n' \"$rules\" | nft -f -",
     ] {
         net.director.sh(harm);
@@ -436,7 +436,7 @@ fn replies_and_errors_follow_rules_for_the_virtual_address_needs_root() {
     net.director.sh("ip route add unreachable 10.1.0.2; ip route add unreachable fd00:1::2
         ip route add default dev n1 table 7 mtu 1400; ip -6 route add default dev n1 table 7 mtu 1400
         ip rule add from 10.9.0.0/24 lookup 7; ip -6 rule add from fd00:9::/64 lookup 7");
-    // The client's gateway still answers it.
+    // Let the director still reply to the client as its gateway.
     net.director.sh("ip rule add from 10.1.0.1 lookup 7; ip -6 rule add from fd00:1::1 lookup 7; echo 0 > /proc/sys/net/ipv4/conf/all/rp_filter");
     for family in FAMILIES {
         for host in [1, 2] {
@@ -476,7 +476,7 @@ fn frames_that_are_only_bridged_are_not_served_needs_root() {
         for n in 1 2; do ip addr flush dev n$n scope global; ip link set n$n master br0
             ip addr add 10.$n.0.1/24 dev br0; ip addr add fd00:$n::1/64 dev br0 nodad; done
         ip addr add 10.9.0.1/32 dev lo; ip addr add fd00:9::1/128 dev lo nodad preferred_lft 0; ip link set br0 up");
-    // The server is also another director, which has the virtual address 2 on the client's link.
+    // The server also acts as a second director, with virtual address 2 on the client's link.
     net.server.sh("ip addr add 10.1.0.3/24 dev n2; ip addr add fd00:1::3/64 dev n2 nodad
         ip addr add 10.9.0.2/32 dev lo; ip addr add fd00:9::2/128 dev lo nodad");
     net.client.sh("ip route add 10.9.0.2 via 10.1.0.3; ip route add fd00:9::2 via fd00:1::3");

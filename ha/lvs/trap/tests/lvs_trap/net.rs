@@ -25,7 +25,7 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 pub const FAMILIES: [Family; 2] = [Family::Inet, Family::Inet6];
 pub const BOTH: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
 
-/// Host `host` of net `net`. Net 9 has the virtual addresses.
+/// Returns the address of `host` in network `net`. Network 9 has the virtual addresses.
 pub fn ip(family: Family, net: u8, host: u8) -> IpAddr {
     let text =
         if family == Family::Inet { format!("10.{net}.0.{host}") } else { format!("fd00:{net}::{host}") };
@@ -63,10 +63,10 @@ impl Machine {
         self.0.inside(|| run.success()).unwrap().stdout
     }
 
-    /// Both ends are called `nN`.
+    /// Connects two hosts with a veth pair. Both ends are named `nN`, where N is `net`.
     fn join(&self, host: u8, other: &Machine, others: u8, net: u8) {
         let peer = other.0.name();
-        // Numbers that take more than a byte.
+        // Use interface indexes that need more than one byte.
         let index = u32::from(net) * 70_001;
         self.sh(&format!("ip link add n{net} index {index} type veth peer name n{net} netns {peer}"));
         for (machine, host) in [(self, host), (other, others)] {
@@ -76,7 +76,7 @@ impl Machine {
         }
     }
 
-    /// A program that another test is just starting still has the sockets that were closed.
+    /// Retries while the address is in use, because a process that another test is spawning may still hold closed sockets.
     fn bind<T: Send>(&self, bind: impl Fn() -> std::io::Result<T> + Sync) -> T {
         let is_in_use =
             |bound: &std::io::Result<T>| matches!(bound, Err(e) if e.kind() == ErrorKind::AddrInUse);
@@ -115,13 +115,13 @@ pub struct Net {
     pub server: Machine,
     pub table: Arc<Mutex<Table>>,
     pub trap: Option<Trap>,
-    /// It counts from the next [`Self::start`] on.
+    /// Takes effect at the next [`Self::start`].
     pub scheduling: Scheduling,
     pub services: Vec<(Service, Vec<Server>)>,
 }
 
 impl Net {
-    /// The director does not forward, filters by the reverse path, and has the virtual addresses 1 and 2.
+    /// Creates the network. The director has IP forwarding off, reverse path filtering on, and virtual addresses 1 and 2.
     pub fn new() -> Net {
         let (client, director, server) = (Machine::new(), Machine::new(), Machine::new());
         director.join(1, &client, 2, 1);
@@ -139,7 +139,7 @@ impl Net {
         net
     }
 
-    /// The server has the virtual addresses, too, and answers the client past the director.
+    /// Creates a network in which the server also has the virtual addresses, and replies to the client directly.
     pub fn with_way_back() -> Net {
         let net = Net::new();
         net.server.join(2, &net.client, 1, 3);
@@ -172,7 +172,7 @@ impl Net {
         self.trap.as_ref().unwrap().view()
     }
 
-    /// It counts from the next [`Self::set`] on.
+    /// Adds a service, which the trap applies at the next [`Self::set`].
     pub fn add(&mut self, key: ServiceKey, server: Option<(SocketAddr, Forward)>) {
         let mut service = Service::new(key, Scheduler::Rr);
         if matches!(key, ServiceKey::Port { address, .. } if address.port() == 0) {
@@ -186,7 +186,7 @@ impl Net {
         self.services.push((service, servers));
     }
 
-    /// For TCP and UDP, at once.
+    /// Adds a service for TCP and UDP, and applies it immediately.
     pub fn serve(&mut self, address: SocketAddr, server: SocketAddr, forward: Forward) {
         for protocol in BOTH {
             self.add(ServiceKey::Port { protocol, address }, Some((server, forward)));
@@ -199,7 +199,7 @@ fn pattern(bytes: usize) -> Vec<u8> {
     (0..251).collect::<Vec<u8>>().repeat(bytes / 251 + 1)[..bytes].to_vec()
 }
 
-/// Both ends of a connection.
+/// Opens a connection and returns both ends.
 pub fn connection(
     client: &Machine,
     to: SocketAddr,
@@ -211,7 +211,7 @@ pub fn connection(
     (near, listener.accept().unwrap().0)
 }
 
-/// A megabyte each way, and the end.
+/// Sends one megabyte in each direction, each followed by end of file.
 pub fn transfer(near: &TcpStream, far: &TcpStream) {
     let data = pattern(1 << 20);
     for (mut from, mut to) in [(near, far), (far, near)] {
@@ -226,14 +226,15 @@ pub fn transfer(near: &TcpStream, far: &TcpStream) {
     }
 }
 
-/// Sends until it arrives: the first one may only teach its sender the path's MTU. Says where it came from.
+/// Resends a datagram until it arrives, because the first may only trigger path MTU discovery. Returns the source address that
+/// the receiver saw.
 pub fn datagram(from: &UdpSocket, to: SocketAddr, receiver: &UdpSocket, bytes: usize) -> SocketAddr {
     let (data, mut got, mut source) = (pattern(bytes), vec![0; 1 << 16], None);
     receiver.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     wait_for(&format!("{bytes} bytes from {from:?} to {to}"), || {
         from.send_to(&data, to).unwrap();
         while let Ok((n, sender)) = receiver.recv_from(&mut got) {
-            // Others are earlier ones that came twice.
+            // Datagrams of other sizes are duplicates of earlier ones.
             if n == bytes {
                 assert!(got[..n] == data);
                 source = Some(sender);
@@ -245,7 +246,8 @@ pub fn datagram(from: &UdpSocket, to: SocketAddr, receiver: &UdpSocket, bytes: u
     source.unwrap()
 }
 
-/// Large transfers, and datagrams up to many fragments, both ways. Says as whom the server has seen the client.
+/// Runs large TCP transfers and sends datagrams of up to many fragments, in both directions. Returns the client address that the
+/// server saw.
 pub fn exchange(client: &Machine, to: SocketAddr, server: &Machine, listens: SocketAddr) -> IpAddr {
     let (near, far) = connection(client, to, server, listens);
     let seen = far.peer_addr().unwrap().ip();

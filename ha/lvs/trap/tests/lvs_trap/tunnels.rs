@@ -1,4 +1,4 @@
-//! Not every kernel has the devices that end a tunnel: a thread of the server's does it.
+//! Tests of tunnel forwarding. Not every kernel has tunnel devices, so a thread on the server decapsulates the packets.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,7 @@ use rustix::net::{RecvFlags, SendFlags, recv, sendto};
 
 use crate::net::{FAMILIES, Net, at, exchange, ip};
 
-/// Ends the thread also where the test fails.
+/// Stops the thread, even if the test fails.
 struct End<'a>(&'a AtomicBool);
 
 impl Drop for End<'_> {
@@ -53,7 +53,7 @@ fn tunnels_carry_either_family_in_either_needs_root() {
     let mut net = Net::with_way_back();
     let gue = Tunnel::Gue { port: 6080, checksum: TunnelChecksum::Outer };
     let mut port = 80;
-    // Each leaves less room than the one before, which the client has to learn.
+    // Each tunnel has a smaller MTU than the previous one, which the client must discover.
     for outer in FAMILIES {
         for tunnel in [Tunnel::Ipip, Tunnel::Gre { checksum: true }, gue] {
             for inner in FAMILIES {

@@ -109,7 +109,7 @@ fn one_that_gives_way_just_after_its_announcement_has_the_winner_announce_again(
     lan.deaf.clear();
     lan.pass(20);
     assert_eq!(lan.states(), [Master, Backup]);
-    // A stock winner would not answer claims; what counts is the advert.
+    // A stock winner would not respond to address claims, so the advertisement must trigger the announcement.
     let sent = lan.view(1).counters.sent;
     lan.pass(2000);
     assert_eq!((lan.view(1).counters.sent - sent, lan.announcer), (1, Some(0)));

@@ -1,4 +1,4 @@
-//! Routers on one link that loses nothing but what it is told to.
+//! Simulated routers on one link, which drops only what the test tells it to.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -22,12 +22,12 @@ pub fn alone(instance: Instance) -> Setup {
 pub struct Lan {
     pub now: Mono,
     pub routers: Vec<Machine>,
-    /// Whose adverts do not reach whom.
+    /// Pairs of sender and receiver between which advertisements are dropped.
     pub deaf: Vec<(usize, usize)>,
-    /// Announcements do not either.
+    /// The link is partitioned, so announcements are dropped too.
     pub is_split: bool,
     pub done: Vec<(usize, Action)>,
-    /// Who has announced last.
+    /// The router that announced last.
     pub announcer: Option<usize>,
 }
 

@@ -1,4 +1,4 @@
-//! Adverts as bytes, and routers that hear each other.
+//! Tests of the advertisement wire format and of elections between routers.
 
 mod adverts;
 mod elections;

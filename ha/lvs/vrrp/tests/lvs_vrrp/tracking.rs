@@ -18,7 +18,7 @@ fn plain() -> TrackedScript {
     TrackedScript::new(script("check"))
 }
 
-/// The first router's script ends so, and time passes.
+/// Reports a result of the first router's script, and advances time.
 fn ran(lan: &mut Lan, is_well: bool, ms: u64) {
     let ended = if is_well { Ok(()) } else { Err("status 1".into()) };
     lan.routers[0].read(&Tracked::Script("api".into()), Reading::Ran(ended), lan.now);
@@ -127,7 +127,7 @@ fn a_sync_group_moves_as_one_and_its_scripts_hear_of_it() {
     let master = told("MASTER").map(|any| ["up".to_owned(), any]).concat();
     assert_eq!(lan.scripts(0), [&told("BACKUP")[..], &master, &told("FAULT"), &told("STOP")].concat());
 
-    // Higher in one instance only, it takes neither.
+    // A router with the higher priority in only one instance takes over neither.
     let mut mixed = group(alone(instance(150)));
     mixed.instances[1].priority = 50;
     lan.start(0, &mixed);
