@@ -1,4 +1,5 @@
-//! Any sequence of ipvsadm's changes, against a map; any mix of them with files, checks and restarts, against I13.
+//! Property tests. Random ipvsadm changes are compared with a model. Mixed with files, checks and restarts, they must keep
+//! invariant I13 of tests/sim/src/lvs: no new connection goes to a server with weight 0.
 
 use proptest::prelude::*;
 
