@@ -1,15 +1,18 @@
-//! Fences that travel with the cluster's units: a node that was fenced at one member's target is refused by all of them.
+//! Replicates fences along with the cluster's LUNs: a node that was fenced at one member's target is refused by every member's
+//! target.
 //!
 //! The table has one entry per fenced node, with a version vector. Members merge every entry that they receive: a later version
-//! replaces an earlier one, and concurrent versions refuse what either refuses. Each member sends its whole table when a node joins.
+//! replaces an earlier one, and concurrent versions refuse whatever either refuses. Each member sends its whole table when a node
+//! joins.
 //!
 //! Invariants:
-//! 1. A fence is confirmed once every member has stored and enforced it, and every lost server of a unit is fenced itself.
-//! 2. A member neither opens a unit nor stores the ledger for the first time while it has entries that it has not enforced. The
-//!    member that hands it the ledger has sent its table before. So the node with the latest ledger has every confirmed fence, and
-//!    invariant 3 of the crate covers fences too.
+//! 1. A fence is confirmed once every member has persisted and enforced it, and every failed server of a LUN has itself been
+//!    fenced.
+//! 2. A member neither opens a LUN nor persists the ledger for the first time while it has entries that it has not enforced. The
+//!    member that transfers the ledger has already sent its table. The node with the latest ledger therefore has every confirmed
+//!    fence, and invariant 3 of the crate covers fences too.
 //!
-//! Nodes of release f40cc369 ignore these messages. No fence is confirmed while one of them is a member.
+//! Nodes of release f40cc369 ignore these messages. No fence is confirmed while such a node is a member.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -23,11 +26,11 @@ use target_control::admission::Closed;
 use crate::ledger::{Ledger, Refusal};
 use crate::machine::{Output, Told};
 
-/// The first byte of these messages. Those about units begin with 1.
+/// The first byte of a fence message. Messages about LUNs begin with 1.
 const VERSION: u8 = 2;
-/// Tables that have changed one entry: one per node, and another whenever a node lost its file.
+/// Maximum size of an entry's version vector. Each node takes one slot, and another each time it loses its file.
 const REPLICAS_MAX: usize = 1024;
-/// Requests that wait for confirmation, and confirmations that are due. The oldest is dropped first.
+/// Maximum number of unconfirmed requests, and of unsent confirmations. The oldest is dropped first.
 const PENDING_MAX: usize = 1024;
 
 /// A change that this node's target has made.
@@ -40,7 +43,7 @@ pub enum FenceChange {
 }
 
 impl FenceChange {
-    /// The cluster of the node.
+    /// The name of the cluster that the node belongs to.
     pub fn cluster(&self) -> &str {
         match self {
             FenceChange::Close(closed) => &closed.cluster,
@@ -53,11 +56,11 @@ impl FenceChange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FenceEntry {
-    /// What is refused.
+    /// The fence, which determines the logins that are refused.
     pub closed: Closed,
     /// The incarnation and epoch in which the node rejoined, if that was the last change.
     pub rejoined: Option<(u64, u64)>,
-    /// The number of changes by each table.
+    /// The version vector: the number of changes made by each copy of the table.
     versions: BTreeMap<u64, u64>,
 }
 
@@ -90,13 +93,13 @@ impl FenceEntry {
     }
 }
 
-/// A node's copy of the table, as it is stored.
+/// A node's copy of the table, as persisted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FenceTable {
     /// Identifies this copy in version vectors.
     replica: u64,
-    /// One for each node that is or was fenced.
+    /// One entry for each node that is or was fenced.
     pub entries: Vec<FenceEntry>,
 }
 
@@ -110,7 +113,7 @@ impl FenceTable {
         FenceTable { replica, entries: Vec::new() }
     }
 
-    /// Whether a node could have written it.
+    /// Whether the table is within the limits and all of its entries are valid.
     pub fn is_valid(&self) -> bool {
         self.entries.len() <= FENCED_NODES_MAX && self.entries.iter().all(FenceEntry::is_valid)
     }
@@ -135,7 +138,7 @@ impl FenceTable {
         }
     }
 
-    /// The next version of the entry that `change` is about. None if a node rejoins that was never fenced.
+    /// The next version of the entry that `change` affects. `None` if a node that was never fenced rejoins.
     fn next_version(&self, change: &FenceChange) -> Option<FenceEntry> {
         let mut entry = match change {
             FenceChange::Close(closed) => match self.entry(&closed.cluster, closed.node) {
@@ -159,9 +162,9 @@ impl FenceTable {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 enum Message {
-    /// With a request number, every member confirms the entry.
+    /// A table entry. If it has a request number, every member confirms it.
     Entry { entry: FenceEntry, request: Option<u64> },
-    /// The sender has stored and enforced the entry of this request.
+    /// The sender has persisted and enforced the entry of this request.
     Enforced { origin: u32, request: u64 },
 }
 
@@ -169,26 +172,27 @@ impl Stored for Message {
     const VERSION: u32 = 1;
 }
 
-/// Whether a message of the group is one of this module.
+/// Whether a group message is a fence message.
 pub(crate) fn is_fence_message(bytes: &[u8]) -> bool {
     bytes.first() == Some(&VERSION)
 }
 
-/// A change of this node that is not confirmed yet.
+/// A local change that is not confirmed yet.
 struct Pending {
-    /// The nodes that have not confirmed it. None until its message is delivered.
+    /// The nodes that have not confirmed the change. `None` until its message is delivered.
     unconfirmed: Option<BTreeSet<NodeId>>,
-    /// The fenced node, if it is one of this cluster: its units cannot be waited for, because it is lost until this fence is done.
+    /// The fenced node, if it belongs to this cluster. Confirmation cannot wait for that node's LUNs, because the node counts as
+    /// a failed, unfenced server until this very fence completes.
     fenced_member: Option<NodeId>,
     told: Told,
 }
 
-/// One node's part in the protocol.
+/// One node's state in the fence protocol.
 pub(crate) struct Fences {
     table: FenceTable,
     /// Counts the changes of the table.
     revision: u64,
-    /// The revision of the [`Output::Enforce`] that is running, and of the last one that has finished.
+    /// The revision of the running [`Output::Enforce`]. The next field is the revision of the last finished one.
     enforcing: Option<u64>,
     enforced: u64,
     own_cluster: Option<String>,
@@ -214,7 +218,7 @@ impl Fences {
         }
     }
 
-    /// Whether all that this node knows is stored and enforced.
+    /// Whether every fence that this node knows of is persisted and enforced.
     pub fn is_enforced(&self) -> bool {
         self.enforced == self.revision
     }
@@ -235,10 +239,10 @@ impl Fences {
         }
     }
 
-    /// A target has started, with these fences of its own. It gets the table before it serves a unit.
+    /// Handles the start of a target whose own fences are `own`. The target receives the table before it serves a LUN.
     pub fn target_started(&mut self, own: Vec<Closed>, outputs: &mut VecDeque<Output>) {
         for closed in own {
-            // The target stores a fence before this table does, so after a crash it may have a later one.
+            // The target persists a fence before this table does, so after a crash it may have a later one.
             let is_later = |known: &FenceEntry| match known.rejoined {
                 Some(back) => closed.refuses(&closed.life(back)),
                 None => known.closed.union(&closed) != known.closed,
@@ -250,7 +254,7 @@ impl Fences {
         self.revision += u64::from(!self.table.entries.is_empty());
     }
 
-    /// Applies a change of this node's target. `told` learns when all members have enforced it.
+    /// Applies a change made by this node's target. `told` is called when all members have enforced it.
     pub fn change(&mut self, change: &FenceChange, told: Option<Told>, outputs: &mut VecDeque<Output>) {
         let Some(entry) = self.table.next_version(change) else {
             return told.into_iter().for_each(|told| told(Ok(())));
@@ -286,14 +290,14 @@ impl Fences {
             News::Active { life, .. } => self.own_cluster = Some(life.cluster.clone()),
             News::Members(members) => {
                 if self.members.is_empty() {
-                    // A confirmation for an earlier membership of this node must match no request of this one.
+                    // A confirmation from an earlier membership of this node must not match a request of the current one.
                     self.last_request = self.last_request.max(members.place << 24);
                 }
                 self.members = members.all.iter().copied().collect();
                 for unconfirmed in
                     self.pending.values_mut().filter_map(|pending| pending.unconfirmed.as_mut())
                 {
-                    // Invariant 2 covers a node that has joined again.
+                    // Invariant 2 covers a node that has rejoined.
                     unconfirmed.retain(|&node| members.joined.iter().all(|life| life.node != node));
                 }
                 for entry in self.table.entries.iter().filter(|_| !members.joined.is_empty()) {
@@ -335,12 +339,12 @@ impl Fences {
         }
     }
 
-    /// The running [`Output::Enforce`] has finished.
+    /// Records that the running [`Output::Enforce`] has finished.
     pub fn enforced(&mut self) {
         self.enforced = self.enforcing.take().unwrap_or(self.enforced);
     }
 
-    /// This node has left the group.
+    /// Fails all pending requests, because this node has left the group.
     pub fn left(&mut self) {
         self.members.clear();
         self.due.clear();
@@ -349,7 +353,7 @@ impl Fences {
             .for_each(|pending| (pending.told)(Err(Refusal::Again)));
     }
 
-    /// Does what is due.
+    /// Starts enforcement if needed, sends the confirmations that are due, and completes confirmed requests.
     pub fn tend(&mut self, ledger: Option<&Ledger>, outputs: &mut VecDeque<Output>) {
         if self.enforcing.is_none() && !self.is_enforced() {
             self.enforcing = Some(self.revision);
@@ -360,7 +364,7 @@ impl Fences {
         {
             self.send(&Message::Enforced { origin: origin.0, request }, outputs);
         }
-        // Until the ledger is stored, the file of a node that has left may count as the latest.
+        // Until the ledger is persisted, the file of a node that has left may count as the latest.
         let Some(ledger) = ledger.filter(|ledger| !self.pending.is_empty() && ledger.is_durable()) else {
             return;
         };

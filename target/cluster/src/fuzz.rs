@@ -1,4 +1,4 @@
-//! Any bytes as a node's file, and as what other nodes say to one that serves a unit.
+//! Fuzz entry point: treats arbitrary bytes as a node's state file, and as messages from other nodes to a node that serves a LUN.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -25,7 +25,7 @@ fn life(node: u32) -> Life {
     Life { cluster: "c".into(), node: NodeId(node), incarnation: Incarnation(1), epoch: Epoch(1) }
 }
 
-/// Has everything done that the machine asks for, its own messages heard.
+/// Handles `event` and runs all resulting outputs, including delivery of the state machine's own messages.
 fn run(machine: &mut Machine, posted: &Mutex<Vec<Event>>, event: Event) {
     let mut events = vec![event];
     while let Some(event) = events.pop() {
@@ -57,7 +57,7 @@ fn run(machine: &mut Machine, posted: &Mutex<Vec<Event>>, event: Event) {
     }
 }
 
-/// Never panics. The bytes are tried as a file; then they are pieces of a kind, a length and so many bytes.
+/// Must never panic. Parses `data` as a state file, and then as a sequence of records: kind, length and payload.
 pub fn fuzz(data: &[u8]) {
     let kept = base::stored::from_bytes::<Kept>(data).ok().filter(|kept| kept.check().is_ok());
     let posted = Arc::new(Mutex::new(Vec::new()));
@@ -79,7 +79,7 @@ pub fn fuzz(data: &[u8]) {
         let joined = joined.iter().copied().map(life).collect();
         News::Members(Members { place, all, joined, left, feared: Vec::new() })
     };
-    // The other node is there first, and this one has no ledger; or it comes second, and is given it.
+    // Either the other node joined first and this node has no ledger, or the other node joins second and is sent the ledger.
     if data.first().is_some_and(|kind| kind & 0x80 != 0) {
         run(&mut machine, &posted, Event::News(members(1, &[1, 2], &[1], &[])));
     } else {
@@ -99,7 +99,7 @@ pub fn fuzz(data: &[u8]) {
             2 => members(2, &[1], &[], &[2]),
             3 => News::Harmless(life(2)),
             4 => members(3, &[1, 2], &[2], &[]),
-            // About the unit that is served.
+            // A message about the served LUN.
             _ => say(&[1, 5, 1, b'u', 0]),
         };
         run(&mut machine, &posted, Event::News(news));

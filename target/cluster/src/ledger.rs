@@ -1,4 +1,4 @@
-//! What all keepers agree on. It changes by the group's news alone.
+//! The ledger: the LUN state that all ledger holders agree on. Only the group's ordered events change it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,23 +9,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::{Kept, Newcomers, Op, Record, Stamp, is_name};
 
-/// Units that a cluster remembers.
+/// Maximum number of LUNs in a cluster's ledger.
 pub const UNITS_MAX: usize = 1024;
-/// Registrations of all of them.
+/// Maximum number of registrations across all LUNs.
 const REGISTRATIONS_MAX: usize = 32 * 1024;
-/// Rounds of one unit that are not over, and its locks.
+/// Maximum number of unfinished rounds of one LUN, and of its locks.
 const ROUNDS_MAX: usize = 4096;
 
-/// Why something is not done with a unit.
+/// Why an operation on a LUN was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// It has a server that is alone, or the one that comes wants to be.
+    /// The LUN already has a server, and either that server or the new one is exclusive.
     #[error("node {0} serves it; two nodes do so at once only where both say shared=NAME")]
     Taken(NodeId),
-    /// It is not forgotten while it has a server.
+    /// A LUN cannot be forgotten while it has a server.
     #[error("node {0} serves it")]
     InUse(NodeId),
-    /// A limit.
+    /// The limit on LUNs, registrations or nodes per LUN is reached.
     #[error(
         "the cluster remembers {UNITS_MAX} units, {REGISTRATIONS_MAX} registrations and {NODES_MAX} nodes of a unit at most; \
          `plinth unit forget` makes room"
@@ -34,61 +34,62 @@ pub enum Refusal {
     /// The table of fences is full.
     #[error("the cluster's table of fenced nodes or initiators is full")]
     Fences,
-    /// Nothing is remembered by that name.
+    /// The ledger has no LUN of that name.
     #[error("the cluster has no unit of that name")]
     Unknown,
-    /// Something else came first.
+    /// A concurrent change came first. The operation can be retried.
     #[error("the cluster is changing; try again")]
     Again,
 }
 
-/// A node that exports a unit.
+/// A node that exports a LUN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
     pub is_shared: bool,
     pub is_usable: bool,
-    /// It is no member any more, and may still write.
+    /// The node is no longer a member, but is not fenced yet and may still write.
     pub is_lost: bool,
 }
 
-/// Bytes of an atomic write.
+/// A lock on the byte range of an atomic write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
     pub by: NodeId,
-    /// As that node calls it.
+    /// The ID that the owning node gave the lock.
     pub number: u64,
     pub round: u64,
     pub start: u64,
     pub end: u64,
 }
 
-/// Something that is not known to be true everywhere yet.
+/// A change that is not yet known to be in effect on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Round {
-    /// Servers that have not done their part.
+    /// The servers that have not acknowledged the round.
     pub waits: BTreeSet<NodeId>,
-    /// What all keepers have to store; none for a lock, which tells nothing of the unit's memory.
+    /// The ledger version that all holders must persist. `None` for a lock, which does not affect the LUN's persisted state.
     pub stamp: Option<Stamp>,
 }
 
-/// One unit.
+/// The cluster-wide state of one LUN.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unit {
     pub record: Record,
-    /// When the record became what it is.
+    /// The ledger version at which `record` last changed.
     changed: Stamp,
-    /// The round that made its reservations what they are.
+    /// The round that last changed the reservations.
     pub number: u64,
-    /// The node and the nexus that have it by RESERVE(6) or RESERVE(10).
+    /// The node and nexus that hold a RESERVE(6) or RESERVE(10) reservation.
     pub reserver: Option<(NodeId, u64)>,
     pub servers: BTreeMap<NodeId, Server>,
-    /// In the order in which they were asked for.
+    /// The range locks, in request order.
     pub locks: Vec<Lock>,
     pub rounds: BTreeMap<u64, Round>,
 }
 
 impl Unit {
-    /// Whether a node may become a server. Those that are lost are waited for afterwards.
+    /// Checks whether a node may become a server. Failed servers do not prevent this; the node waits for their fencing
+    /// afterwards.
     pub fn admits(&self, node: NodeId, is_shared: bool) -> Result<(), Refusal> {
         let excludes = |id: NodeId, s: &Server| id == node || !(s.is_lost || s.is_shared && is_shared);
         if let Some((&id, _)) = self.servers.iter().find(|(id, server)| excludes(**id, server)) {
@@ -108,7 +109,7 @@ impl Unit {
         self.record.places.iter().position(|(id, _)| *id == node)
     }
 
-    /// How each node reaches it, by their places.
+    /// Each node's path to the LUN, ordered by the nodes' slots.
     pub fn paths(&self) -> Vec<Path> {
         let path = |(node, groups): &(NodeId, Vec<u16>)| Path {
             groups: groups.clone(),
@@ -117,7 +118,7 @@ impl Unit {
         self.record.places.iter().map(path).collect()
     }
 
-    /// Whether what its servers have installed may still be taken back, or be unknown to one of them.
+    /// Whether the state that the servers have installed may still be rolled back, or may not have reached all of them.
     pub fn is_unsettled(&self) -> bool {
         self.rounds.values().any(|round| round.stamp.is_some())
     }
@@ -131,7 +132,7 @@ impl Unit {
         }
     }
 
-    /// A server does nothing any more. Says whether that ends a reservation.
+    /// Removes a server that can no longer do I/O. Returns whether that released a reservation.
     fn dismiss(&mut self, node: NodeId) -> bool {
         self.servers.remove(&node);
         self.unlock(|lock| lock.by == node);
@@ -145,7 +146,7 @@ impl Unit {
         }
     }
 
-    /// What a server, or who is to be one, does in round `round`. Says whether the round takes place.
+    /// Applies an operation from a current or prospective server as round `round`. Returns whether the operation starts a round.
     fn change(&mut self, from: NodeId, op: &Op, round: u64) -> Result<bool, Refusal> {
         match op {
             Op::Open { is_shared, path } => {
@@ -187,22 +188,22 @@ fn begins_round(op: &Op) -> bool {
     )
 }
 
-/// See the module.
+/// The replicated state of all of the cluster's LUNs, and of the nodes that persist it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
-    /// Of what is to be stored.
+    /// The version of the state to persist.
     pub stamp: Stamp,
-    /// How far each one's file is.
+    /// The version that each ledger holder has persisted.
     pub keepers: BTreeMap<NodeId, Stamp>,
-    /// Members that are none yet: where they joined, and from when on files name them.
+    /// Members that are not ledger holders yet, each with the sequence number of its join and the first version that lists it.
     coming: BTreeMap<NodeId, (u64, Stamp)>,
     pub units: BTreeMap<String, Unit>,
-    /// Counts rounds.
+    /// The round counter.
     round: u64,
 }
 
 impl Ledger {
-    /// What `me` makes of its file among `members`, where nobody has a ledger.
+    /// Builds the ledger from the state file of `me`, when none of `members` has a ledger.
     pub fn resume(kept: Kept, era: u64, me: NodeId, members: &Members) -> Ledger {
         let stamp = Stamp { era: era.max(kept.stamp.era.saturating_add(1)), count: 0 };
         let unit = |(name, record)| (name, Unit { record, changed: stamp, ..Unit::default() });
@@ -212,12 +213,12 @@ impl Ledger {
             keepers: [(me, Stamp::default())].into(),
             coming: others.map(|&id| (id, (members.place, stamp))).collect(),
             units: kept.units.into_iter().map(unit).collect(),
-            // No round of an earlier ledger is taken for one of this.
+            // Round numbers must not collide with those of an earlier ledger.
             round: stamp.era << 32,
         }
     }
 
-    /// One that another node has sent.
+    /// Decodes and validates a ledger that another node has sent.
     pub fn decode(bytes: &[u8]) -> Option<Ledger> {
         let ledger: Ledger = postcard::from_bytes(bytes).ok()?;
         let is_sound = |(name, unit): (&String, &Unit)| {
@@ -228,7 +229,7 @@ impl Ledger {
         (ledger.units.len() <= UNITS_MAX && ledger.units.iter().all(is_sound)).then_some(ledger)
     }
 
-    /// What is to be stored.
+    /// The state to persist.
     pub fn kept(&self) -> Kept {
         let remembered = self.units.iter().filter(|(_, unit)| unit.record != Record::default());
         Kept {
@@ -243,29 +244,29 @@ impl Ledger {
         self.stamp
     }
 
-    /// What every keeper has stored.
+    /// The latest version that every ledger holder has persisted.
     fn durable(&self) -> Stamp {
         self.keepers.values().copied().min().unwrap_or_default()
     }
 
-    /// Whether every keeper has stored it as it is now.
+    /// Whether every ledger holder has persisted the current version.
     pub fn is_durable(&self) -> bool {
         self.durable() >= self.stamp
     }
 
-    /// The nodes that have left the group while they served a unit, and are not fenced yet.
+    /// The nodes that left the group while serving a LUN, and are not fenced yet.
     pub fn lost_servers(&self) -> BTreeSet<NodeId> {
         let servers = self.units.values().flat_map(|unit| &unit.servers);
         servers.filter(|(_, server)| server.is_lost).map(|(&node, _)| node).collect()
     }
 
-    /// Keepers whose files a round of a unit waits for.
+    /// The ledger holders that have not yet persisted the version that a round of `unit` waits for.
     pub fn behind(&self, unit: &Unit) -> Vec<NodeId> {
         let needed = unit.rounds.values().filter_map(|round| round.stamp).max().unwrap_or_default();
         self.keepers.iter().filter(|(_, stored)| **stored < needed).map(|(&id, _)| id).collect()
     }
 
-    /// The group has other members.
+    /// Applies a membership change.
     pub fn regroup(&mut self, members: &Members) {
         let stamp = self.touch();
         for node in &members.left {
@@ -277,14 +278,14 @@ impl Ledger {
                 .for_each(|s| s.is_lost = true);
         }
         for life in &members.joined {
-            // Its lives before are harmless, or it would not be let in.
+            // The node's earlier incarnations are fenced, or it would not have been admitted.
             self.keepers.remove(&life.node);
             self.dismiss(life.node, |_| true);
             self.coming.insert(life.node, (members.place, stamp));
         }
     }
 
-    /// A node that was lost does nothing any more.
+    /// Records that a failed node has been fenced.
     pub fn harmless(&mut self, node: NodeId) {
         self.dismiss(node, |server| server.is_lost);
     }
@@ -298,13 +299,13 @@ impl Ledger {
         }
     }
 
-    /// Members whose names all keepers have stored.
+    /// The new members that are listed in the state files of all ledger holders.
     pub fn newcomers(&self) -> Newcomers {
         let named = self.coming.iter().filter(|(_, (_, since))| *since <= self.durable());
         named.map(|(&id, &(place, _))| (id, place)).collect()
     }
 
-    /// These have been sent the ledger.
+    /// Makes `newcomers` ledger holders, now that they have been sent the ledger.
     pub fn informed(&mut self, newcomers: &Newcomers) {
         for &(id, place) in newcomers {
             if self.coming.get(&id).is_some_and(|&(joined, _)| joined == place) {
@@ -314,12 +315,12 @@ impl Ledger {
         }
     }
 
-    /// A keeper's file is so far.
+    /// Records the version that a ledger holder has persisted.
     pub fn stored(&mut self, node: NodeId, stamp: Stamp) {
         self.keepers.get_mut(&node).into_iter().for_each(|stored| *stored = stamp.max(*stored));
     }
 
-    /// Whether a node may become a server of a unit.
+    /// Checks whether a node may become a server of a LUN.
     pub fn admits(&self, name: &str, node: NodeId, is_shared: bool) -> Result<(), Refusal> {
         match self.units.get(name) {
             Some(unit) => unit.admits(node, is_shared),
@@ -353,14 +354,14 @@ impl Ledger {
         }
     }
 
-    /// Does something with a unit. Gives the round that it begins.
+    /// Applies an operation to a LUN. Returns the number of the round that it starts, if any.
     pub fn apply(&mut self, from: NodeId, name: &str, op: &Op) -> Result<Option<u64>, Refusal> {
         self.permits(from, name, op)?;
         self.round = self.round.wrapping_add(1);
         let next = Stamp { count: self.stamp.count.saturating_add(1), ..self.stamp };
         let unit = self.units.entry(name.to_owned()).or_default();
         let is_lock = matches!(op, Op::Lock { .. });
-        // Those of each atomic write leave it as it is.
+        // Skip the copy for the operations that every atomic write sends: they never change the record.
         let before = (!is_lock && !matches!(op, Op::Unlock(_) | Op::Done(_))).then(|| unit.record.clone());
         let has_round = if *op == Op::Forget {
             unit.record = Record::default();
@@ -378,7 +379,7 @@ impl Ledger {
         Ok(has_round.then_some(self.round))
     }
 
-    /// Ends the rounds of a unit that wait for nothing any more, and gives their numbers.
+    /// Ends the LUN's rounds that have nothing left to wait for, and returns their numbers.
     pub fn settle(&mut self, name: &str) -> Vec<u64> {
         let durable = self.durable();
         let Some(unit) = self.units.get_mut(name) else { return Vec::new() };
@@ -387,7 +388,7 @@ impl Ledger {
         let over: Vec<u64> =
             unit.rounds.iter().filter(|(_, round)| is_over(round)).map(|(&n, _)| n).collect();
         over.iter().for_each(|number| drop(unit.rounds.remove(number)));
-        // One whose emptiness is not durable yet is not told of as empty.
+        // Do not report a LUN as empty until its empty state is durable.
         let is_idle = unit.servers.is_empty() && unit.rounds.is_empty() && unit.changed <= durable;
         if is_idle && unit.record == Record::default() {
             self.units.remove(name);

@@ -1,5 +1,5 @@
-//! What logical units must remember, kept by all nodes of a cluster; and units that several nodes serve at once. Sans-IO, on the group
-//! [`GROUP`] of [`ha_node::group`].
+//! Cluster-wide LUN state: the state that all nodes of a cluster persist for each LUN, and support for LUNs that several nodes
+//! serve concurrently. Sans-IO, built on the group [`GROUP`] of [`ha_node::group`].
 //!
 //! ```text
 //!   scsi::LogicalUnit ── Wish ──▶ Machine ── message ──▶ one order ──▶ Ledger, the same on every keeper ──▶ its file
@@ -7,18 +7,20 @@
 //!          └──────────────── install, hold, abort; Verdict ◀──────────────┘ and every keeper has stored it
 //! ```
 //!
-//! A *keeper* is a member that has the ledger; a *server* of a unit is a keeper that exports it.
+//! The *ledger* is the replicated state. A *ledger holder* ("keeper" in the diagram) is a member that has it. A *server* of a LUN
+//! is a ledger holder that exports the LUN.
 //!
-//! Invariants (tests/world holds them, and breaks each on purpose):
-//! 1. A change is answered, or told of, once every keeper has stored it and every server goes by it. A server that is lost is waited
-//!    for until it is harmless.
-//! 2. A unit has one server, unless all of them say that it is shared. One that comes serves nothing before it has the unit's memory.
-//! 3. *No older state comes back.* Each file names the nodes that may have gone on without it: a member becomes a keeper only after all
-//!    keepers have stored its name. Where no member has the ledger, the latest file among theirs counts once all nodes that it names are
-//!    there: whoever went on later is one of these, or was let in by one of these, whose file would then be later. No file names all
-//!    nodes of the cluster.
-//! 4. All servers queue the locks of atomic writes in the one order, so that none waits for another in a circle.
-//! 5. A node that was fenced at one member's target is refused by every later server of a unit; see the module `fences`.
+//! Invariants (tests/world checks them, and breaks each on purpose):
+//! 1. A change is acknowledged or reported only after every ledger holder has persisted it and every server has applied it. If a
+//!    server has failed, the change waits until that server is fenced.
+//! 2. A LUN has only one server, unless all of its servers declare it shared. A new server serves nothing until it has the LUN's
+//!    state.
+//! 3. *State never rolls back.* Each state file lists the nodes that may have newer state, because a member becomes a ledger
+//!    holder only after all holders have persisted its name. If no member has the ledger, the latest of the members' files is
+//!    used once all nodes that it lists are present. Any node with newer state is either listed, or was admitted by a listed
+//!    node, whose file would then be later. A missing file is treated as listing all nodes of the cluster.
+//! 4. All servers queue the locks of atomic writes in the group's total order, so they cannot deadlock.
+//! 5. A node that was fenced at one member's target is refused by every later server of a LUN. See the module `fences`.
 
 mod fences;
 #[cfg(feature = "fuzzing")]
@@ -39,5 +41,5 @@ pub use report::{NodeReport, Report, UnitReport};
 pub use server::{Opening, Seat};
 pub use wire::{File, Kept, NAME_BYTES_MAX, is_name};
 
-/// The group.
+/// The name of the cluster group that carries this crate's messages.
 pub const GROUP: &str = "units";

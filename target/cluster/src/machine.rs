@@ -1,4 +1,5 @@
-//! One node's part: how it comes to the ledger, stores it and hands it on. What it does for its own units is in [`crate::server`].
+//! One node's state machine: obtains the ledger, persists it and transfers it to new members. [`crate::server`] handles the
+//! node's own LUNs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -15,116 +16,117 @@ use crate::resume::Finding;
 use crate::server::{Opening, Seat, Servers};
 use crate::wire::{File, Have, Kept, Message, Newcomers, Op, Stamp};
 
-/// Bytes of the ledger in one message.
+/// Maximum bytes of the ledger in one message.
 const PART_BYTES: usize = 96 * 1024;
-/// Bytes of all of it, and of the news that come while it is on its way.
+/// Maximum bytes of a ledger transfer, including the events that arrive during it.
 const TRANSFER_BYTES_MAX: usize = 64 << 20;
-/// What a piece of news counts for at least.
+/// The minimum size that an event counts as toward that limit.
 const NEWS_BYTES: usize = 256;
 
-/// Is told how something ended that an administrator asked for.
+/// Callback that receives the result of an administrator's request.
 pub type Told = Box<dyn FnOnce(Result<(), Refusal>) + Send>;
 
-/// Has [`Machine::handle`] called later. From any thread; it waits for nothing.
+/// Queues an event for [`Machine::handle`]. Can be called from any thread, and never blocks.
 pub type Post = Arc<dyn Fn(Event) + Send + Sync>;
 
-/// What happens to a machine.
+/// An input to the state machine.
 pub enum Event {
-    /// The group has news.
+    /// An event from the cluster group.
     News(News),
-    /// [`Output::Store`] is durable.
+    /// The state from [`Output::Store`] is durable.
     Stored,
-    /// This node is to serve a unit, as soon as it may.
+    /// Start serving a LUN as soon as that is allowed.
     Open(Opening),
-    /// It serves it no more, and nothing of its tasks runs. Told when the others know.
+    /// This node has stopped serving the LUN, and none of its tasks is running. The callback runs once the other nodes know.
     Close(Seat, Told),
-    /// A unit asks for something.
+    /// A request from a LUN.
     Wish(Seat, Wish),
-    /// This node's part of that round is done.
+    /// This node has finished its part of the given round.
     Done(Seat, u64),
-    /// [`Output::Cut`] is done.
+    /// [`Output::Cut`] has finished.
     Cut,
-    /// Nothing is to be remembered of the unit of that name.
+    /// Delete the persisted state of the named LUN.
     Forget(String, Told),
-    /// The latest file of those who are there is to count, whoever is missing.
+    /// Use the latest state file among the current members, without waiting for absent nodes.
     Accept,
-    /// This node's target has fenced a node or admitted it again. Told once every member has enforced that.
+    /// This node's target has fenced or unfenced a node. The callback runs once every member has enforced the change.
     Fence(FenceChange, Option<Told>),
     /// This node's target has started, and has these fences in its own file.
     TargetStarted(Vec<Closed>),
-    /// [`Output::Enforce`] is done.
+    /// [`Output::Enforce`] has finished.
     Enforced,
 }
 
-/// What a machine wants done, in this order.
+/// An action that the driver must perform. Actions are performed in order.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Output {
-    /// To the group.
+    /// Send a message to the group.
     Send(Vec<u8>),
-    /// Replace the file, however long that takes; then [`Event::Stored`].
+    /// Replace the state file, however long that takes, and then report [`Event::Stored`].
     Store(Kept),
-    /// Store the table, and have the target refuse its nodes and finish their commands; then [`Event::Enforced`].
+    /// Persist the table, make the target refuse the listed nodes and drain their commands, and then report [`Event::Enforced`].
     Enforce(FenceTable),
-    /// Abort tasks of a unit; [`Event::Done`] with that round once they are gone.
+    /// Abort tasks of a LUN, and report [`Event::Done`] with the given round once they have ended.
     Abort(Seat, Victims, u64),
-    /// End the sessions that have a unit, without a word; [`Event::Cut`] once none of its tasks runs.
+    /// Drop the sessions that use a LUN without sending any response, and report [`Event::Cut`] once none of its tasks is
+    /// running.
     Cut(Seat),
     /// All is given up after [`News::Evicted`]: the group is to hear that.
     Released,
-    /// All is given up, and the group is to be left. The machine may be given the news of another stay.
+    /// Leave the group; everything has been released. The state machine can be reused for a later membership.
     Part,
 }
 
-/// The ledger on its way here.
+/// An incoming ledger transfer.
 struct Transfer {
     from: NodeId,
     bytes: Vec<u8>,
-    /// What was heard since it was offered.
+    /// The events received since the offer.
     since: Vec<News>,
     weight: usize,
 }
 
-/// One stay in the group.
+/// The state of one period of group membership.
 #[derive(Default)]
 pub(crate) struct Stay {
     pub members: Option<Members>,
     epoch: u64,
-    /// Nodes that were lost, and may still write.
+    /// Failed nodes that are not fenced yet and may still write.
     pub feared: BTreeSet<NodeId>,
     pub ledger: Option<Ledger>,
-    /// What members without a ledger have said at the present place.
+    /// What the members without a ledger have reported about their state files since the last membership change.
     files: BTreeMap<NodeId, Have>,
     has_greeted: bool,
     is_accepted: bool,
     transfer: Option<Transfer>,
     is_offering: bool,
-    /// What was last given to be stored.
+    /// The version that was last submitted for persisting.
     written: Option<Stamp>,
 }
 
 impl Stay {
-    /// None unless all members have said that they have no ledger.
+    /// Compares the members' state files. `None` unless all members have reported that they have no ledger.
     pub fn finding(&self) -> Option<Finding> {
         let are_all = self.members.as_ref()?.all.iter().all(|id| self.files.contains_key(id));
         Finding::of(&self.files).filter(|_| are_all && self.ledger.is_none())
     }
 }
 
-/// See the crate.
+/// One node's state machine for cluster-wide LUN state. The crate documentation describes the protocol.
 pub struct Machine {
     pub(crate) me: NodeId,
     configured: BTreeSet<NodeId>,
     file: File,
     is_storing: bool,
     pub(crate) stay: Stay,
-    /// The stay is over, and this is said once all sessions are cut.
+    /// Set when the membership has ended: the output to emit once all sessions have been dropped.
     ending: Option<Output>,
     pub(crate) servers: Servers,
     pub(crate) fences: Fences,
 }
 
 impl Machine {
-    /// A node that is in no group yet, and has found these files.
+    /// Creates a node that is not in the group yet, from the state that it found on disk.
     pub fn new(file: File, fences: FenceTable, post: Post) -> Machine {
         let (configured, stay) = Default::default();
         let me = NodeId(0);
@@ -132,17 +134,18 @@ impl Machine {
         Machine { me, configured, file, is_storing: false, stay, ending: None, servers, fences }
     }
 
-    /// Who this node is, and which nodes its cluster.conf has: before the first news of a stay, and whenever that changes.
+    /// Sets this node's ID and the nodes in its cluster.conf. Call this before a membership's first event, and whenever they
+    /// change.
     pub fn configure(&mut self, me: NodeId, nodes: BTreeSet<NodeId>) {
         (self.me, self.servers.me, self.configured) = (me, me, nodes);
     }
 
-    /// Whether it knows what the cluster remembers.
+    /// Whether this node has the cluster's LUN state.
     pub fn has_ledger(&self) -> bool {
         self.stay.ledger.is_some()
     }
 
-    /// The next thing to do.
+    /// Returns the next action for the driver.
     pub fn poll(&mut self) -> Option<Output> {
         self.servers.outputs.pop_front()
     }
@@ -155,7 +158,7 @@ impl Machine {
         self.outputs().push_back(Output::Send(message.encode()));
     }
 
-    /// Takes an event.
+    /// Processes an event.
     pub fn handle(&mut self, event: Event) {
         self.servers.awaits_fences = !self.fences.is_enforced();
         let ledger = self.stay.ledger.as_ref();
@@ -190,7 +193,7 @@ impl Machine {
         self.tend();
     }
 
-    /// Ends the stay: the driver cannot go on with it, or the ledger cannot be had in it.
+    /// Leaves the group, because the driver cannot continue or the ledger cannot be obtained in this membership.
     pub fn leave(&mut self) {
         self.give_up(Output::Part);
         self.tend();
@@ -276,12 +279,12 @@ impl Machine {
         if ledger.keepers.contains_key(&self.me) {
             self.servers.follow_all(ledger);
         } else {
-            // It was meant for an earlier stay of this node.
+            // The transfer was meant for an earlier membership of this node.
             self.stay.ledger = None;
         }
     }
 
-    /// News go into the ledger.
+    /// Applies a group event to the ledger.
     fn enter(&mut self, news: &News) {
         let Some(ledger) = &mut self.stay.ledger else { return };
         match news {
@@ -312,7 +315,7 @@ impl Machine {
     }
 
     fn hand_on(&mut self, to: Newcomers) {
-        // Numbers, texts and lists of known length: nothing that postcard refuses.
+        // Cannot fail: postcard accepts numbers, strings and lists of known length.
         let all =
             self.stay.ledger.as_ref().and_then(|ledger| postcard::to_stdvec(ledger).ok()).unwrap_or_default();
         let mut parts: Vec<&[u8]> = all.chunks(PART_BYTES).collect();
@@ -321,7 +324,7 @@ impl Machine {
         self.send(&Message::Part { bytes: last.to_vec(), last: Some(to) });
     }
 
-    /// Does what is due.
+    /// Starts whatever work the last event has made possible.
     fn tend(&mut self) {
         if self.stay.transfer.as_ref().is_some_and(|transfer| transfer.weight > TRANSFER_BYTES_MAX) {
             tracing::error!("too much happens to the cluster's units while this node is told of them");
@@ -354,7 +357,7 @@ impl Machine {
         }
     }
 
-    /// Says what its file has, once that is durable.
+    /// Announces the version of this node's state file, once the file is durable.
     fn greet(&mut self) {
         let Some(members) = self.stay.members.as_ref().filter(|_| !self.stay.has_greeted && !self.is_storing)
         else {
@@ -372,7 +375,7 @@ impl Machine {
     fn resume(&mut self) {
         let stay = &mut self.stay;
         let (Some(finding), Some(members)) = (stay.finding(), &stay.members) else { return };
-        // One that is feared may still serve, and no ledger would know.
+        // An unfenced failed node may still be serving a LUN, and the new ledger would not know.
         if finding.latest != self.me || !stay.feared.is_empty() || !(finding.is_certain() || stay.is_accepted)
         {
             return;
@@ -383,7 +386,7 @@ impl Machine {
             );
         }
         let kept = if let File::Whole(kept) = &self.file { kept.clone() } else { Kept::default() };
-        // By the cluster's epoch it is later than what a node has stored that was not waited for.
+        // Using the cluster's epoch makes this ledger later than any file of a node that was not waited for.
         let ledger = stay.ledger.insert(Ledger::resume(kept, stay.epoch, self.me, members));
         stay.transfer = None;
         self.servers.follow_all(ledger);

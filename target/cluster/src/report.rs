@@ -1,4 +1,4 @@
-//! What a node tells of the cluster's units.
+//! A node's status report on the cluster's LUNs.
 
 use std::collections::BTreeSet;
 
@@ -9,49 +9,49 @@ use crate::Machine;
 use crate::ledger::{Ledger, Unit};
 use crate::server::{Local, Stage};
 
-/// All of it.
+/// The status of all clustered LUNs, as one node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Why this node does not know what the cluster remembers; none where it does.
+    /// Why this node does not have the cluster's LUN state. `None` if it does.
     pub unknown: Option<String>,
-    /// `plinth unit accept` would end that.
+    /// Whether `plinth unit accept` would resolve that.
     pub can_accept: bool,
-    /// Why this node cannot store it; its driver knows.
+    /// Why this node cannot persist the state. The driver fills this in.
     pub trouble: Option<String>,
     /// The members that have not confirmed a fence of this node's target yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fence_unconfirmed: Vec<u32>,
-    /// The nodes that store it.
+    /// The nodes that persist the state.
     pub keepers: Vec<u32>,
-    /// Units that are remembered, served, or wanted here.
+    /// The LUNs that have persisted state, are being served, or are configured on this node.
     pub units: Vec<UnitReport>,
 }
 
-/// One unit.
+/// The status of one LUN.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitReport {
-    /// Its name in the cluster.
+    /// The LUN's name in the cluster.
     pub name: String,
-    /// Who serves it.
+    /// The nodes that serve the LUN.
     pub nodes: Vec<NodeReport>,
     /// PRGENERATION.
     pub generation: u32,
     /// Registered keys, hexadecimal.
     pub keys: Vec<String>,
-    /// The type of its persistent reservation.
+    /// The type of the persistent reservation, if there is one.
     pub reservation: Option<u8>,
-    /// Nodes that have not stored that yet: no initiator hears of it before they have.
+    /// The nodes that have not persisted this state yet. No initiator sees it until they have.
     pub unstored: Vec<u32>,
-    /// Why this node does not serve it, though it has a LUN for it.
+    /// Why this node does not serve the LUN although it is configured here.
     pub waits: Option<String>,
 }
 
-/// A node that serves a unit.
+/// A node that serves a LUN.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// Its id.
+    /// The node ID.
     pub node: u32,
-    /// `alone`, `shared`, `unavailable` (its device is) or `lost` (and not fenced yet).
+    /// `alone`, `shared`, `unavailable` (its device is unavailable) or `lost` (failed and not fenced yet).
     pub state: String,
 }
 
@@ -83,7 +83,7 @@ fn unit_report(name: &str, unit: &Unit) -> UnitReport {
 }
 
 impl Machine {
-    /// As it is now.
+    /// Returns the current status.
     pub fn report(&self) -> Report {
         let ledger = self.stay.ledger.as_ref();
         let locals = || self.servers.locals.values();

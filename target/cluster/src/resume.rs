@@ -1,4 +1,4 @@
-//! Whose file counts where no member has the ledger: invariant 3 of the crate.
+//! Chooses the state file to resume from when no member has the ledger (invariant 3 of the crate).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,19 +6,19 @@ use base::NodeId;
 
 use crate::wire::Have;
 
-/// What follows from the files of all members.
+/// The result of comparing the state files of all members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Who has the latest.
+    /// The member with the latest file.
     pub latest: NodeId,
-    /// Nodes that may have a later one, and are not there.
+    /// Absent nodes that may have a later file.
     pub absent: BTreeSet<NodeId>,
-    /// Those that are there, and whose file cannot be read.
+    /// Members that may have had a later file, but whose file is unreadable.
     pub damaged: BTreeSet<NodeId>,
 }
 
 impl Finding {
-    /// None without members.
+    /// Compares `files`. Returns `None` if there are no members.
     pub fn of(files: &BTreeMap<NodeId, Have>) -> Option<Finding> {
         let rank = |have: &Have| match have {
             Have::Damaged => None,
@@ -30,7 +30,7 @@ impl Finding {
             Have::Whole(_, keepers) => keepers.clone(),
             Have::Missing(_) | Have::Damaged => files.keys().copied().collect(),
         };
-        // One of them that has lost its file may have let anybody in.
+        // A listed node that has lost its file may have admitted any node.
         for id in needed.clone() {
             if let Some(Have::Missing(all)) = files.get(&id) {
                 needed.extend(all);
@@ -43,7 +43,7 @@ impl Finding {
         })
     }
 
-    /// Nobody can have a later one.
+    /// Whether no node can have a later file.
     pub fn is_certain(&self) -> bool {
         self.absent.is_empty() && self.damaged.is_empty()
     }

@@ -1,4 +1,4 @@
-//! The units that this node serves: their wishes become messages, and the ledger becomes true in them.
+//! The LUNs that this node serves. Turns their requests into group messages, and applies the ledger to them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -12,32 +12,32 @@ use crate::ledger::{Ledger, Lock, Refusal, Unit};
 use crate::machine::{Event, Output, Post, Told};
 use crate::wire::{GROUPS_MAX, Message, Op};
 
-/// A unit of this node, from its opening to its closing. The driver chooses the number, and never the same one twice.
+/// Identifies a local LUN from opening to closing. The driver chooses the number, and never reuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seat(pub u64);
 
-/// A unit that this node is to serve.
+/// A request for this node to serve a LUN.
 pub struct Opening {
-    /// What it is called in events and outputs.
+    /// The LUN's ID in events and outputs.
     pub seat: Seat,
-    /// What it is called in the cluster. No other unit of this node has that name.
+    /// The LUN's name in the cluster. It is unique among this node's LUNs.
     pub name: String,
-    /// Other nodes may serve it at the same time.
+    /// Whether other nodes may serve the LUN at the same time.
     pub is_shared: bool,
-    /// It is tied already ([`LogicalUnit::tie`]).
+    /// The logical unit, already connected to the cluster by [`LogicalUnit::tie`].
     pub unit: Arc<LogicalUnit>,
-    /// Set while it has its memory and the right to answer.
+    /// Set while the LUN has its cluster state and may respond to commands.
     pub is_served: Arc<AtomicBool>,
-    /// Told once: it is served, it has to wait for that, or it is refused. One that is refused, too, waits until it is closed.
+    /// Called once, when the LUN is served, has to wait, or is refused. A refused LUN also keeps waiting until it is closed.
     pub told: Told,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     Wanted,
-    /// By the message of that id.
+    /// The open request was sent in the message with this ID.
     Asked(u64),
-    /// It is a server, and waits for the end of that round.
+    /// The node is a server of the LUN, and waits for this round to finish.
     Opening(u64),
     Served,
 }
@@ -49,16 +49,16 @@ pub(crate) struct Local {
     is_served: Arc<AtomicBool>,
     told: Option<Told>,
     pub stage: Stage,
-    /// Of the reservations that it has.
+    /// The round number of the installed reservations.
     number: u64,
-    /// Its proposals that are not delivered.
+    /// The number of this LUN's reservation proposals that have not been delivered yet.
     proposals: usize,
-    /// By round.
+    /// The range locks, by round.
     holds: BTreeMap<u64, Hold>,
-    /// What the others were told last, and what the unit was.
+    /// The path that was last reported to the other nodes. The next field has the paths last set in the logical unit.
     said: Option<Path>,
     paths: Vec<Path>,
-    /// The reservations whose reserver was said to be lost.
+    /// The round number of the reservation whose holder's nexus was reported as lost.
     released: Option<u64>,
 }
 
@@ -84,7 +84,7 @@ impl Local {
         self.unit.install(unit.number, (&unit.record.registry, unit.reserver.map(reserver)), change)
     }
 
-    /// Queues for a lock's bytes. True: they are held; otherwise [`Event::Done`] follows.
+    /// Queues for a lock's byte range. Returns true if the range is held now; otherwise [`Event::Done`] follows.
     fn hold(&mut self, seat: Seat, lock: &Lock, post: &Post) -> bool {
         let waker = || -> Waker {
             let (post, round) = (Arc::clone(post), lock.round);
@@ -96,10 +96,10 @@ impl Local {
     }
 }
 
-/// Who waits for a message of this node.
+/// The requester that waits for the result of a message from this node.
 enum Asker {
     Task(Answer),
-    /// For a change of reservations by that nexus.
+    /// A reservation change made by this nexus.
     Proposer(Seat, NexusId, Answer),
     Administrator(Told),
 }
@@ -117,7 +117,7 @@ impl Asker {
     }
 }
 
-/// See the module.
+/// The state of all LUNs that this node serves or is waiting to serve.
 pub(crate) struct Servers {
     pub me: NodeId,
     post: Post,
@@ -125,15 +125,15 @@ pub(crate) struct Servers {
     pub locals: BTreeMap<Seat, Local>,
     seats: BTreeMap<String, Seat>,
     last_id: u64,
-    /// By the id of a message that is not delivered.
+    /// Requesters whose message has not been delivered yet, by message ID.
     sent: BTreeMap<u64, Asker>,
-    /// By the round that it began.
+    /// Requesters whose message has started a round, by round number.
     waiting: BTreeMap<u64, Asker>,
-    /// [`Output::Cut`] that are not done.
+    /// The number of unfinished [`Output::Cut`] actions.
     pub cuts: usize,
-    /// The ledger is not of this moment yet.
+    /// Set while the events received during a transfer are replayed, so the ledger is not current yet.
     pub is_catching_up: bool,
-    /// No unit is opened, because the target does not refuse all fenced nodes yet.
+    /// Prevents LUNs from being opened until the target refuses all fenced nodes.
     pub awaits_fences: bool,
 }
 
@@ -185,7 +185,7 @@ impl Servers {
             local.tell(Ok(()));
         }
         self.locals.insert(seat, local);
-        // Whatever the ledger says now: the one order may have another node's Close before this.
+        // Send the request regardless of the ledger's current state: another node's Close may be ordered before it.
         ledger.into_iter().for_each(|_| self.ask_to_serve(seat));
     }
 
@@ -233,7 +233,7 @@ impl Servers {
                 let op = Op::Change { base, cause, registry, reserver: reserves.then_some(by.0) };
                 (op, Some(Asker::Proposer(seat, by, answer)))
             }
-            // As they are now, so that the last message has the last state.
+            // Send the current settings, so that the last message carries the latest state.
             Wish::Keep(answer) => (Op::Keep(local.unit.settings()), Some(Asker::Task(answer))),
             Wish::Reset(answer) => (Op::Reset(local.unit.settings()), Some(Asker::Task(answer))),
             Wish::Clear(answer) => (Op::Clear, Some(Asker::Task(answer))),
@@ -261,7 +261,7 @@ impl Servers {
         }
     }
 
-    /// Tells the others what has become of this node's path, and of its reserver.
+    /// Notifies the other nodes if this node's path has changed, or if the nexus that holds a RESERVE reservation is lost.
     fn look(&mut self, seat: Seat, unit: &Unit) {
         let Some(local) = self.locals.get_mut(&seat) else { return };
         let lost =
@@ -275,7 +275,7 @@ impl Servers {
         }
     }
 
-    /// The ledger has taken an operation, or refused it.
+    /// Handles an operation that the ledger has applied or refused.
     pub fn applied(
         &mut self,
         ledger: &Ledger,
@@ -349,14 +349,14 @@ impl Servers {
         }
     }
 
-    /// [`Servers::follow`] for all units.
+    /// Calls [`Servers::follow`] for all LUNs.
     pub fn follow_all(&mut self, ledger: &mut Ledger) {
         let new = self.seats.keys().filter(|name| !ledger.units.contains_key(*name));
         let names: Vec<String> = ledger.units.keys().chain(new).cloned().collect();
         names.iter().for_each(|name| self.follow(ledger, name));
     }
 
-    /// Ends the rounds of a unit that are over, and makes this node's unit what the ledger says.
+    /// Ends a LUN's finished rounds, and updates the local logical unit to match the ledger.
     pub fn follow(&mut self, ledger: &mut Ledger, name: &str) {
         let over = ledger.settle(name);
         if self.is_catching_up {
@@ -370,7 +370,7 @@ impl Servers {
 
     fn follow_seat(&mut self, seat: Seat, ledger: &Ledger, over: &[u64]) {
         let Some(local) = self.locals.get_mut(&seat) else { return };
-        // A unit whose opener still waits for a reply asks in any case, to get its refusal.
+        // If the opener still waits for a reply, send the request in any case, so that it gets the refusal.
         if local.stage == Stage::Wanted
             && (local.told.is_some() || ledger.admits(&local.name, self.me, local.is_shared).is_ok())
         {
@@ -397,7 +397,7 @@ impl Servers {
         self.look(seat, unit);
     }
 
-    /// Others may take the units over: they answer nothing from here on.
+    /// Stops all LUNs from responding, because other nodes may take them over.
     pub fn cut_all(&mut self) {
         for (&seat, local) in &mut self.locals {
             local.is_served.store(false, Ordering::Release);
@@ -409,7 +409,7 @@ impl Servers {
         }
     }
 
-    /// Their tasks are gone.
+    /// Releases all locks and fails all pending requests, once the LUNs' tasks have ended.
     pub fn give_up(&mut self) {
         self.locals.values_mut().for_each(|local| (local.holds, local.proposals) = Default::default());
         let askers = std::mem::take(&mut self.sent)

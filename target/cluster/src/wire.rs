@@ -1,4 +1,4 @@
-//! What nodes send each other, and what they store.
+//! The formats of the messages between nodes and of the state file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,35 +6,36 @@ use base::{NODES_MAX, NodeId};
 use scsi::cluster::{Cause, Path, Registry, Settings};
 use serde::{Deserialize, Serialize};
 
-/// The first byte of a message. One of another version counts for nobody: a later release sends such once all members have sent one.
+/// The first byte of a message. All nodes ignore messages of another version, so a later release may use a new version only once
+/// all members have sent a message of that version.
 const VERSION: u8 = 1;
-/// Bytes of a unit's name.
+/// Maximum length of a LUN's name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
-/// Portal groups of one node.
+/// Maximum number of portal groups per node.
 pub const GROUPS_MAX: usize = 64;
 
-/// Whether a unit can be called so.
+/// Whether `name` is a valid name for a clustered LUN.
 pub fn is_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len())
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
 }
 
-/// Orders all that was ever to be stored.
+/// A ledger version. It totally orders all states that were ever submitted for persisting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Stamp {
-    /// Grows whenever the ledger is taken from a file.
+    /// Increases whenever the ledger is loaded from a file.
     pub era: u64,
     pub count: u64,
 }
 
-/// What is stored of a unit.
+/// The persisted state of a LUN.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Record {
     pub registry: Registry,
     pub settings: Settings,
-    /// Nodes that have served it beside others, and their portal groups. A node's place here makes the numbers of its ports.
+    /// The nodes that have served the LUN as shared, and their portal groups. A node's index here determines its port numbers.
     pub places: Vec<(NodeId, Vec<u16>)>,
 }
 
@@ -47,12 +48,12 @@ impl Record {
     }
 }
 
-/// A node's file.
+/// The contents of a node's state file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Kept {
     pub(crate) stamp: Stamp,
-    /// The nodes that may have gone on from here.
+    /// The nodes that may have newer state than this file.
     pub keepers: BTreeSet<NodeId>,
     pub(crate) units: BTreeMap<String, Record>,
 }
@@ -62,7 +63,7 @@ impl base::stored::Stored for Kept {
 }
 
 impl Kept {
-    /// Whether a node could have written it; the text says why not.
+    /// Validates the file's contents. The error says what is wrong.
     pub fn check(&self) -> Result<(), String> {
         if self.keepers.is_empty() || self.keepers.len() > NODES_MAX || self.units.len() > crate::UNITS_MAX {
             return Err("it names no node, too many nodes or too many units".into());
@@ -74,69 +75,69 @@ impl Kept {
     }
 }
 
-/// What a node finds where its file belongs.
+/// The result of reading a node's state file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum File {
-    /// Nothing.
+    /// The file does not exist.
     Missing,
-    /// Something that cannot be read.
+    /// The file exists but is unreadable.
     Damaged,
-    /// What it stored last.
+    /// The state that the node last persisted.
     Whole(Kept),
 }
 
-/// What a node says of its file.
+/// What a node reports about its state file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Have {
-    /// It has none. Any of these nodes, which its cluster.conf names, may have one.
+    /// The node has no file. Any of these nodes from its cluster.conf may have one.
     Missing(BTreeSet<NodeId>),
     Damaged,
     Whole(Stamp, BTreeSet<NodeId>),
 }
 
-/// Members that are given the ledger, each with the place at which it joined.
+/// Members that are sent the ledger, each with the sequence number of its join.
 pub type Newcomers = Vec<(NodeId, u64)>;
 
-/// One message.
+/// A message to the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// The sender has no ledger among the members of this place.
+    /// The sender has no ledger in the membership with sequence number `place`.
     Hello { place: u64, have: Have },
-    /// An administrator says that no node is to be waited for.
+    /// An administrator has decided not to wait for absent nodes.
     Accept { place: u64 },
-    /// The ledger follows as it is at this message.
+    /// Announces a transfer of the ledger as of this message.
     Offer(Newcomers),
-    /// Some of it. With the last one these are keepers.
+    /// One chunk of the ledger. With the last chunk, the listed nodes become ledger holders.
     Part { bytes: Vec<u8>, last: Option<Newcomers> },
-    /// The sender's file is so far.
+    /// The sender has persisted this version.
     Stored(Stamp),
-    /// About a unit. The id is the sender's, to know its own message by.
+    /// An operation on a LUN. The sender chooses `id`, to recognize its own message.
     Unit { name: String, id: u64, op: Op },
 }
 
-/// What is done with a unit.
+/// An operation on a LUN.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
-    /// The sender is to be a server.
+    /// The sender asks to become a server.
     Open {
         is_shared: bool,
         path: Path,
     },
-    /// It is none any more, and nothing of its tasks runs.
+    /// The sender is no longer a server, and none of its tasks is running.
     Close,
-    /// Other reservations, if those of number `base` are still the last. `reserver` is a nexus of the sender.
+    /// Replaces the reservations, provided that they last changed in round `base`. `reserver` is a nexus of the sender.
     Change {
         base: u64,
         cause: Cause,
         registry: Registry,
         reserver: Option<u64>,
     },
-    /// This nexus of the sender is lost.
+    /// This nexus of the sender was lost.
     Release(u64),
     Keep(Settings),
-    /// The unit was reset, and has these settings since.
+    /// The LUN was reset, and now has these settings.
     Reset(Settings),
-    /// Its task set was cleared.
+    /// The LUN's task set was cleared.
     Clear,
     Lock {
         number: u64,
@@ -145,9 +146,9 @@ pub enum Op {
     },
     Unlock(u64),
     Path(Path),
-    /// The sender has done its part of this round.
+    /// The sender has finished its part of this round.
     Done(u64),
-    /// Nothing of it is to be remembered.
+    /// Deletes the LUN's persisted state.
     Forget,
 }
 
@@ -166,11 +167,11 @@ impl Op {
 
 impl Message {
     pub fn encode(&self) -> Vec<u8> {
-        // Numbers, texts and lists of known length: nothing that postcard refuses.
+        // Cannot fail: postcard accepts numbers, strings and lists of known length.
         postcard::to_extend(self, vec![VERSION]).unwrap_or_default()
     }
 
-    /// None: no node of this release sends that.
+    /// Returns `None` for anything that no node of this release would send.
     pub fn decode(bytes: &[u8]) -> Option<Message> {
         let (message, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[VERSION])?).ok()?;
         let is_sound = match &message {

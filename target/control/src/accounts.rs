@@ -1,4 +1,4 @@
-//! CHAP accounts and who is bound to them.
+//! CHAP accounts and their bindings to targets.
 
 use std::sync::Arc;
 
@@ -8,19 +8,19 @@ use super::reach::OwnAccount;
 use super::{Control, Tid};
 use crate::mgmt::{Op, Request, Response, TID_ALL};
 
-/// Accounts of one target, or of discovery, by user name.
+/// The accounts bound to one target, or to discovery, by user name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Bindings {
-    /// Initiators prove that they are one of these. In the order in which they were bound.
+    /// The accounts that initiators can authenticate as, in the order in which they were bound.
     pub incoming: Vec<String>,
-    /// The target proves that it is this one.
+    /// The account that the target authenticates as.
     pub outgoing: Option<String>,
-    /// Initiators have to prove who they are even where nobody is left to be: the last account was deleted. Its deletion
-    /// was to keep somebody out, not to let everybody in.
+    /// Requires authentication even though no incoming account is left. Set when the last account is deleted, because the
+    /// deletion was meant to lock someone out, not to admit everyone.
     pub required: bool,
 }
 
-/// Accounts that a daemon keeps.
+/// Maximum number of accounts in a daemon.
 const ACCOUNTS_MAX: usize = 65536;
 
 impl Bindings {
@@ -55,7 +55,7 @@ impl Bindings {
         Ok(())
     }
 
-    /// The account is deleted.
+    /// Removes the bindings of a deleted account.
     fn forget(&mut self, user: &str) {
         let before = self.incoming.len();
         self.incoming.retain(|u| u != user);
@@ -67,7 +67,7 @@ impl Bindings {
         self.incoming.iter().any(|u| u == user) || self.outgoing.as_deref() == Some(user)
     }
 
-    /// `AuthMethod`: what a target without accounts asks for.
+    /// Sets `AuthMethod`, which decides whether a target without accounts requires authentication.
     pub fn require(&mut self, method: &str) -> Result<(), Refusal> {
         self.required = match method {
             "None" if !self.incoming.is_empty() => {
@@ -119,7 +119,7 @@ impl Control {
             ));
         }
         if let Some(there) = self.account(user) {
-            // A batch says of each target what it needs.
+            // A batch repeats an account for each target that needs it.
             let same = self.work.seen.is_some() && there.password.0 == password;
             return if same { Ok(()) } else { Err(TgtError::UserExists.into()) };
         }
@@ -131,7 +131,7 @@ impl Control {
         self.publish_anew_for(user)
     }
 
-    /// Targets that tie an initiator to an account are others with it than without it.
+    /// Republishes the targets that restrict an initiator to this account, because they depend on whether it exists.
     fn publish_anew_for(&mut self, user: &str) -> Result<(), Refusal> {
         let names = |own: &OwnAccount| own.incoming == user || own.outgoing.as_deref() == Some(user);
         let tied = self.conf.targets.values().filter(|t| t.params.own_accounts().iter().any(names));
@@ -172,8 +172,8 @@ impl Control {
         change(bindings, user, outgoing)
     }
 
-    /// What to say where both sides would prove themselves with one secret (RFC 7143 9.2.1): tgt allows that, and it is found
-    /// out when nobody can log in.
+    /// Returns a warning if both directions use the same secret (RFC 7143 9.2.1). tgt allows that configuration, and the mistake
+    /// only shows when logins fail.
     fn same_secret(&self, tid: Tid) -> String {
         let bindings = match self.conf.targets.get(&tid) {
             Some(target) => &target.bindings,
