@@ -71,7 +71,7 @@ pub enum Output {
     /// Drop the sessions that use a LUN without sending any response, and report [`Event::Cut`] once none of its tasks is
     /// running.
     Cut(Seat),
-    /// All is given up after [`News::Evicted`]: the group is to hear that.
+    /// Everything has been released after [`News::Evicted`]: report that to the group.
     Released,
     /// Leave the group; everything has been released. The state machine can be reused for a later membership.
     Part,

@@ -1,9 +1,11 @@
-//! Who may see a target and log in.
+//! Access control lists, which decide who may discover a target and log in to it.
 //!
-//! Address rules (`-I`): `ALL`, an address, or a network as address/bits; IPv6 with or without brackets. Name rules
-//! (`-Q`): an iSCSI initiator name, in any letter case. Without any rule nobody is admitted. With rules of one kind, one of them must match.
-//! With rules of both kinds one of each must: tgt joins the kinds with OR, so that a target with a name rule and the
-//! usual `ALL` is open to the world (docs/reference/compatibility.md).
+//! An address rule (`-I`) is `ALL`, an address, or a network as address/bits. IPv6 may be written with or without brackets. A
+//! name rule (`-Q`) is an iSCSI initiator name, compared case-insensitively.
+//!
+//! A target without rules admits nobody. If it has rules of one kind, one of them must match. If it has both kinds, one of each
+//! must match. tgt combines the kinds with OR instead, so that a target with a name rule and the usual `ALL` is open to everyone
+//! (docs/reference/compatibility.md).
 
 use std::net::IpAddr;
 
@@ -28,7 +30,7 @@ struct AddressRule {
 enum Matcher {
     All,
     Network(IpAddr, u8),
-    /// A rule that cannot match anybody: tgt takes any text and then matches nothing with it.
+    /// A rule that can never match. tgt accepts any text as a rule, and invalid text matches nothing.
     Nobody,
 }
 
@@ -51,14 +53,14 @@ impl Acl {
         Ok(())
     }
 
-    /// Takes an address rule away.
+    /// Removes an address rule.
     pub fn remove_address(&mut self, text: &str) -> Result<(), TgtError> {
         let at = self.addresses.iter().position(|r| r.text == text).ok_or(TgtError::NoAcl)?;
         self.addresses.remove(at);
         Ok(())
     }
 
-    /// Takes a name rule away.
+    /// Removes a name rule.
     pub fn remove_name(&mut self, name: &str) -> Result<(), TgtError> {
         let at = self.names.iter().position(|n| n == name).ok_or(TgtError::NoAcl)?;
         self.names.remove(at);
@@ -75,7 +77,7 @@ impl Acl {
         self.names.iter().map(String::as_str)
     }
 
-    /// Whether the initiator called `initiator` may come from `peer`.
+    /// Whether the rules admit `initiator` from the address `peer`.
     pub fn admits(&self, initiator: &str, peer: IpAddr) -> bool {
         if self.addresses.is_empty() && self.names.is_empty() {
             return false;
@@ -86,7 +88,7 @@ impl Acl {
     }
 }
 
-/// Whether an address rule can match anybody.
+/// Whether `text` is an address rule that can match at all.
 pub fn is_address_rule(text: &str) -> bool {
     Matcher::parse(text) != Matcher::Nobody
 }
@@ -116,7 +118,7 @@ impl Matcher {
             },
             None => return Matcher::Nobody,
         };
-        // Bits to the right of the mask: a slip of the pen that tgt never matches for IPv4; neither do we.
+        // Host bits are set, which is a typo. tgt never matches such an IPv4 rule, and neither do we.
         if value(address) & !mask(bits, width) != 0 {
             return Matcher::Nobody;
         }

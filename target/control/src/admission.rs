@@ -1,8 +1,9 @@
-//! Who is refused: the table itself, and its text on disk.
+//! The table of fenced nodes whose logins are refused, and its file format.
 //!
-//! A cluster may fence a node that it has not seen since its own start, and does not know which start of the node it means. All
-//! lives are meant then that came into the cluster by that epoch; and of those that are not in it yet (epoch 0), each start that
-//! this target has seen. A start that it sees only later has nothing from before, and may need its quorum disk to get anywhere.
+//! A cluster may fence a node that it has not seen since the cluster started, so it does not know the node's incarnation. Such a
+//! fence covers every incarnation that had joined the cluster by that epoch. Of the incarnations that have not joined yet (epoch
+//! 0), it covers those that this target has already seen. An incarnation that the target first sees later carries no earlier
+//! state, and may need its quorum disk to make progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,25 +14,25 @@ use base::{Epoch, Incarnation, Life, NodeId};
 use iscsi::name::IscsiName;
 use serde::{Deserialize, Serialize};
 
-/// A node that is fenced, for status.
+/// A fenced node, as reported in the status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Closed {
-    /// Its cluster.
+    /// The node's cluster.
     pub cluster: String,
-    /// Its number.
+    /// The node ID.
     pub node: u32,
-    /// The latest lives that are refused: incarnation and epoch.
+    /// The latest refused incarnations, each as incarnation number and epoch.
     pub last: Vec<(u64, u64)>,
-    /// Whatever their incarnation, lives with an epoch from 1 to this one are refused too.
+    /// Logins with an epoch from 1 up to this value are also refused, whatever their incarnation number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub any_start: Option<u64>,
-    /// Foreign initiators that are shut out.
+    /// The node's third-party initiators, which are also refused.
     pub initiators: Vec<String>,
 }
 
 impl Closed {
-    /// Whether a table could have this entry.
+    /// Whether the entry is within the table's limits and its initiator names are valid.
     pub fn is_valid(&self) -> bool {
         self.cluster.len() <= CLUSTER_NAME_BYTES_MAX
             && self.last.len() <= FENCED_LIVES_MAX
@@ -55,7 +56,7 @@ impl Closed {
         refused.entry(&self.cluster, NodeId(self.node))
     }
 
-    /// One of the node's incarnations.
+    /// The node's identity with the given incarnation number and epoch.
     pub fn life(&self, (incarnation, epoch): (u64, u64)) -> Life {
         let (incarnation, epoch) = (Incarnation(incarnation), Epoch(epoch));
         Life { cluster: self.cluster.clone(), node: NodeId(self.node), incarnation, epoch }
@@ -66,7 +67,7 @@ impl Closed {
         self.closings().iter().any(|closing| closing.concerns(Some(life), ""))
     }
 
-    /// The closings that together concern all sessions that this entry refuses.
+    /// The fence requests that together match all sessions that this entry refuses.
     pub fn closings(&self) -> Vec<Closing> {
         let initiators = names(&self.initiators).unwrap_or_default();
         let known = self.last.iter().map(|&last| (last, false));
@@ -76,45 +77,45 @@ impl Closed {
     }
 }
 
-/// More than the name of any cluster has.
+/// Longer than any cluster name.
 const CLUSTER_NAME_BYTES_MAX: usize = 255;
 
-/// By what a login is refused.
+/// Why a login is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShutOut {
-    /// This life of a cluster node is fenced.
+    /// This incarnation of a cluster node is fenced.
     Life,
-    /// The initiator names no life, and belongs to a fenced node.
+    /// The initiator names no incarnation, and belongs to a fenced node.
     Initiator,
 }
 
-/// What one node is refused for.
+/// What is refused for one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Refused {
-    /// The latest lives that are refused: none is within another.
+    /// The latest refused incarnations. No entry covers another.
     last: Vec<(Incarnation, Epoch)>,
-    /// Whatever the start: lives that came into the cluster by then.
+    /// Refuses every incarnation that had joined the cluster by this epoch.
     any_start: Option<Epoch>,
-    /// Foreign initiators, until the node is back.
+    /// Third-party initiators, which are refused until the node rejoins.
     initiators: BTreeSet<IscsiName>,
 }
 
-/// See the module.
+/// The fenced nodes of all clusters that use this target.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
     nodes: BTreeMap<(String, NodeId), Refused>,
-    /// The latest start of each node that has logged in.
+    /// The latest incarnation of each node that has logged in.
     seen: BTreeMap<(String, NodeId), Incarnation>,
 }
 
-/// What is closed by one request.
+/// One fence request.
 #[derive(Debug)]
 pub struct Closing {
-    /// The latest life.
+    /// The latest incarnation to refuse.
     pub last: Life,
-    /// Later starts are meant as well, as far as they came into the cluster by that epoch.
+    /// Also refuses later incarnations, if they had joined the cluster by the epoch of `last`.
     pub any_start: bool,
-    /// Foreign initiators.
+    /// Third-party initiators to refuse.
     pub initiators: Vec<IscsiName>,
 }
 
@@ -123,7 +124,7 @@ fn names(texts: &[String]) -> Result<Vec<IscsiName>, String> {
 }
 
 impl Closing {
-    /// That of a node's lives up to `last`, and of foreign initiators.
+    /// Creates a fence for a node's incarnations up to `last`, and for its third-party initiators.
     pub fn new(last: &Life, initiators: &[String]) -> Result<Self, String> {
         let initiators = names(initiators)?;
         if initiators.len() > FENCED_INITIATORS_MAX {
@@ -132,7 +133,7 @@ impl Closing {
         Ok(Closing { last: last.clone(), any_start: false, initiators })
     }
 
-    /// What it refuses, as an entry of a table.
+    /// The fence as a table entry.
     pub fn entry(&self) -> Closed {
         let Life { cluster, node, incarnation, epoch } = &self.last;
         let (any_start, initiators) =
@@ -140,7 +141,8 @@ impl Closing {
         Refused { last: vec![(*incarnation, *epoch)], any_start, initiators }.entry(cluster, *node)
     }
 
-    /// Whether it closes a session. Who names a life is judged by that: the name may be that of a foreign initiator beside it.
+    /// Whether the fence applies to a session. A session that names an incarnation is judged only by that, because it may share
+    /// its initiator name with a third-party initiator on the same node.
     pub fn concerns(&self, life: Option<&Life>, initiator: &str) -> bool {
         match life {
             Some(life) => {
@@ -191,7 +193,7 @@ impl Refused {
         self.last.retain(|&(i, e)| i > incarnation || e > epoch);
         self.last.push((incarnation, epoch));
         if self.last.len() > FENCED_LIVES_MAX {
-            // Lives go on in time by both numbers, so that there is more than one only for a moment. Refusing more is safe.
+            // Both numbers increase over time, so there is more than one entry only briefly. Refusing more is safe.
             let most = self.last.iter().fold((Incarnation(0), Epoch(0)), |m, l| (m.0.max(l.0), m.1.max(l.1)));
             self.last = vec![most];
         }
@@ -199,7 +201,7 @@ impl Refused {
 }
 
 impl Table {
-    /// Refuses what `closing` names. Where that is an unknown start, it learns which ones are meant.
+    /// Adds a fence. If `closing` does not know the incarnation, it is updated with the latest one that this target has seen.
     pub fn close(&mut self, closing: &mut Closing) -> Result<(), String> {
         let last = &mut closing.last;
         let key = (last.cluster.clone(), last.node);
@@ -228,8 +230,8 @@ impl Table {
         Ok(())
     }
 
-    /// The node is in the cluster again, as `back`: its foreign initiators may log in. Lives stay refused; but a fence that
-    /// did not know the incarnation meant none after this one.
+    /// Records that the node has rejoined its cluster as `back`, so that its third-party initiators may log in again. Fenced
+    /// incarnations stay refused, but a fence that did not know the incarnation covers none after `back`.
     pub fn open(&mut self, back: &Life) {
         if let Some(node) = self.nodes.get_mut(&(back.cluster.clone(), back.node)) {
             node.open(back);
@@ -241,7 +243,7 @@ impl Table {
         self.nodes.entry((closed.cluster.clone(), NodeId(closed.node))).or_default().add(closed);
     }
 
-    /// The last life that refuses this one.
+    /// If `life` is fenced, returns the latest incarnation that the matching fence covers.
     pub fn refuses(&self, life: &Life) -> Option<Life> {
         let node = self.nodes.get(&(life.cluster.clone(), life.node))?;
         let any = node.any_start.filter(|_| life.epoch.0 > 0).map(|epoch| (UNKNOWN, epoch));
@@ -250,11 +252,11 @@ impl Table {
         lasts.find(|last| life.is_within(last))
     }
 
-    /// A life was let in. True where that is news.
+    /// Records that an incarnation was admitted. Returns true if it is later than any seen before.
     pub fn saw(&mut self, life: &Life) -> bool {
         let key = (life.cluster.clone(), life.node);
         if !self.seen.contains_key(&key) && self.seen.len() >= FENCED_NODES_MAX {
-            // Without a place, a fence of an unknown start means all of them.
+            // Without a record of the node, a fence of an unknown incarnation covers all of its incarnations.
             return false;
         }
         let seen = self.seen.entry(key).or_insert(Incarnation(0));
@@ -263,7 +265,7 @@ impl Table {
         news
     }
 
-    /// Whether a login is let in.
+    /// Checks whether a login is admitted.
     pub fn admits(&self, life: Option<&Life>, initiator: &IscsiName) -> Result<(), ShutOut> {
         match life {
             Some(life) if self.refuses(life).is_some() => Err(ShutOut::Life),
@@ -272,19 +274,19 @@ impl Table {
         }
     }
 
-    /// All of it.
+    /// All entries of the table.
     pub fn closed(&self) -> Vec<Closed> {
         self.nodes.iter().map(|((cluster, node), refused)| refused.entry(cluster, *node)).collect()
     }
 
-    /// Its file: with a checksum, since a digit that changed would let a fenced node in.
+    /// Serializes the table with a checksum, because one corrupted digit could admit a fenced node.
     pub fn to_bytes(&self) -> Vec<u8> {
         let seen = self.seen.iter().map(|((cluster, node), i)| (cluster.clone(), node.0, i.0)).collect();
-        // Strings and numbers alone: there is nothing that could fail.
+        // Cannot fail: there are only strings and numbers.
         stored::to_bytes(&Saved { fenced: self.closed(), seen }).unwrap_or_default()
     }
 
-    /// What [`Table::to_bytes`] made, in this release or an earlier one.
+    /// Parses the output of [`Table::to_bytes`] from this release or an earlier one.
     pub fn from_bytes(bytes: &[u8]) -> Result<Table, String> {
         let saved: Saved = stored::from_bytes(bytes).map_err(|e| e.to_string())?;
         let node = |closed: Closed| {
@@ -299,7 +301,7 @@ impl Table {
     }
 }
 
-/// What a fence names that does not know which start of a node it means.
+/// The incarnation number in a fence that does not know the node's incarnation.
 const UNKNOWN: Incarnation = Incarnation(u64::MAX);
 
 #[derive(Serialize, Deserialize)]

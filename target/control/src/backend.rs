@@ -1,9 +1,9 @@
-//! What the control plane asks of the engine, and what it hands to it.
+//! The interface between the control plane and the engine.
 //!
-//! The control state is owned by one thread. It decides; the [`Backend`] does: it opens devices, listens on portals and
-//! closes sessions. After every change the control state publishes a [`Snapshot`], plain data that reactor threads read
-//! to answer logins. Calls may block for a short, bounded time (a mailbox round trip over the reactor threads); they
-//! are never made from a reactor thread.
+//! One thread owns the control state and makes the decisions. The [`Backend`] carries them out: it opens devices, listens on
+//! portals and closes sessions. After every change, the control state publishes a [`Snapshot`], which is plain data that reactor
+//! threads read to handle logins. Backend calls may block for a short, bounded time (a message round trip to the reactor
+//! threads), and are never made from a reactor thread.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -24,44 +24,44 @@ use super::reach::{Mapping, Sight};
 
 pub use super::parameters::LunChange;
 
-/// tgt's default block, bytes.
+/// tgt's default block size, in bytes.
 const BLOCK_DEFAULT: u32 = 512;
 
-/// Target id, as the administrator chose it (greater than 0).
+/// A target ID, chosen by the administrator. It is greater than 0.
 pub type Tid = i32;
 
-/// The engine's name for an open logical unit; never used twice.
+/// The engine's handle for an open logical unit. Handles are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LunHandle(pub u64);
 
-/// SCSI peripheral device types that exist here.
+/// The supported SCSI peripheral device types.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DeviceType {
     /// Direct access block device.
     #[default]
     Disk,
-    /// Storage array controller: LUN 0 of every target, made by the control state.
+    /// Storage array controller: LUN 0 of every target, created by the control state.
     Controller,
 }
 
-/// tgt's backing store types; one engine stands behind them.
+/// tgt's backing store types. The same engine implements all of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StoreType {
-    /// Through the page cache, unless flags say otherwise.
+    /// Buffered I/O through the page cache, unless the open flags say otherwise.
     #[default]
     Rdwr,
     /// tgt's aio: O_DIRECT.
     Aio,
-    /// No medium at all: reads give zeroes, writes go nowhere, 1 TiB.
+    /// A 1 TiB device without storage: reads return zeroes, and writes are discarded.
     Null,
-    /// An image of a Ceph cluster: the path is `pool/image[@snapshot]`.
+    /// A Ceph RBD image. The path is `pool/image[@snapshot]`.
     Rbd,
 }
 
 impl DeviceType {
-    /// The name that tgtadm knows.
+    /// The type's name in tgtadm.
     pub fn name(self) -> &'static str {
         match self {
             DeviceType::Disk => "disk",
@@ -71,10 +71,10 @@ impl DeviceType {
 }
 
 impl StoreType {
-    /// All of them, in tgt's order.
+    /// All backing store types, in tgt's order.
     pub const ALL: [StoreType; 4] = [StoreType::Null, StoreType::Rdwr, StoreType::Aio, StoreType::Rbd];
 
-    /// The name that tgtadm knows.
+    /// The type's name in tgtadm.
     pub fn name(self) -> &'static str {
         match self {
             StoreType::Rdwr => "rdwr",
@@ -84,7 +84,7 @@ impl StoreType {
         }
     }
 
-    /// The one of that name.
+    /// Looks up a type by its name in tgtadm.
     pub fn of_name(name: &str) -> Option<StoreType> {
         StoreType::ALL.into_iter().find(|store| store.name() == name)
     }
@@ -93,9 +93,9 @@ impl StoreType {
 /// `--bsoflags`: how the backing file is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenFlags {
-    /// O_SYNC: every write is on the medium before it completes.
+    /// O_SYNC: every write is on stable storage before it completes.
     pub sync: bool,
-    /// O_DIRECT: around the page cache.
+    /// O_DIRECT: bypass the page cache.
     pub direct: bool,
 }
 
@@ -110,7 +110,7 @@ pub struct ModePage {
     pub data: Vec<u8>,
 }
 
-/// Limits of one unit; 0: none.
+/// The rate limits of one LUN. 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LunLimits {
     /// Reads and writes per second.
@@ -119,33 +119,34 @@ pub struct LunLimits {
     pub bytes_per_second: u64,
 }
 
-/// All that makes up a logical unit. A field that later releases add has `#[serde(default)]`: files of this one do not have it.
+/// The complete configuration of a logical unit. A field added in a later release needs `#[serde(default)]`, because older state
+/// files lack it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LunSpec {
-    /// Its number.
+    /// The logical unit number.
     pub lun: u64,
-    /// What it is.
+    /// The SCSI device type.
     pub device_type: DeviceType,
-    /// Backing file, device, or name in the registry. None: no medium.
+    /// The backing file, device, or registry name. `None` if the LUN has no medium.
     pub path: Option<String>,
-    /// How the backing store is run.
+    /// The backing store type.
     pub store: StoreType,
-    /// How it is opened.
+    /// The flags with which the backing store is opened.
     pub flags: OpenFlags,
     /// `--bsopts`, kept as given.
     pub bsopts: Option<String>,
-    /// Logical block, bytes: a power of two.
+    /// The logical block size in bytes, a power of two.
     pub block_size: u32,
     /// T10 vendor identification designator (at most 36 bytes).
     pub scsi_id: String,
     /// Unit serial number (at most 36 bytes).
     pub scsi_sn: String,
-    /// What an NAA designator is made from: a digest of `scsi_id`. Unique in the world by default; equal where the
-    /// administrator gave two units the same scsi_id (or, without one, the same scsi_sn).
+    /// The source of the NAA designator: a digest of `scsi_id`. It is globally unique by default. Two LUNs have the same value if
+    /// the administrator gave them the same scsi_id (or, without one, the same scsi_sn).
     pub identity: [u8; 16],
-    /// The administrator gave scsi_id; otherwise it is made up.
+    /// Whether the administrator set scsi_id. Otherwise it is generated.
     pub scsi_id_given: bool,
-    /// The administrator gave scsi_sn; otherwise it is made up.
+    /// Whether the administrator set scsi_sn. Otherwise it is generated.
     pub scsi_sn_given: bool,
     /// INQUIRY vendor (at most 8 bytes).
     pub vendor_id: String,
@@ -153,21 +154,21 @@ pub struct LunSpec {
     pub product_id: String,
     /// INQUIRY revision (at most 4 bytes).
     pub product_rev: String,
-    /// The medium can be taken out.
+    /// The medium is removable.
     pub removable: bool,
-    /// The medium is there.
+    /// The medium is present.
     pub online: bool,
     /// Writes are refused.
     pub readonly: bool,
     /// Sense data in descriptor format.
     pub sense_format: bool,
-    /// Logical blocks per physical block, exponent. None: from the device.
+    /// The exponent of logical blocks per physical block. `None` takes it from the device.
     pub lbppbe: Option<u8>,
     /// Lowest aligned logical block address.
     pub la_lba: u16,
-    /// Optimal transfer length granularity, blocks.
+    /// Optimal transfer length granularity, in blocks.
     pub optimal_xfer_gran: u16,
-    /// Optimal transfer length, blocks.
+    /// Optimal transfer length, in blocks.
     pub optimal_xfer_len: u32,
     /// UNMAP works and is advertised.
     pub thin_provisioning: bool,
@@ -176,26 +177,26 @@ pub struct LunSpec {
     /// Pages set by the administrator, in the order given; a later one replaces an earlier one of the same code.
     /// Page 8 holds the write cache enable bit (byte 0, bit 2).
     pub mode_pages: Vec<ModePage>,
-    /// Limits.
+    /// Rate limits.
     pub limits: LunLimits,
-    /// The NAA designator in hexadecimal digits, where it is not to follow from `identity`.
+    /// An explicit NAA designator in hexadecimal, instead of the one derived from `identity`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub naa: Option<String>,
-    /// Who sees it, as [`Mapping::parse`] takes it. None: all, under its own number.
+    /// The initiators that see the LUN, in the syntax of [`Mapping::parse`]. With `None`, all see it under its own number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub initiators: Option<String>,
-    /// Its target is a service of the cluster, and so in no file.
+    /// The LUN's target is a cluster service, so the LUN is not saved in any file.
     #[serde(skip)]
     pub served: bool,
 }
 
 impl LunSpec {
-    /// Who sees it, where that is not everybody alike. What cannot be read shows it to nobody.
+    /// The LUN mapping, unless all initiators see the LUN alike. An invalid mapping hides the LUN from everyone.
     pub fn mapping(&self) -> Option<Mapping> {
         self.initiators.as_ref().map(|text| Mapping::parse(text, self.lun).unwrap_or_default())
     }
 
-    /// A unit with everything as tgt has it before options say otherwise.
+    /// A LUN with tgt's defaults.
     pub fn new(lun: u64, device_type: DeviceType) -> Self {
         let controller = device_type == DeviceType::Controller;
         LunSpec {
@@ -211,7 +212,7 @@ impl LunSpec {
         }
     }
 
-    /// The name by which the node knows its medium: the path, or for `bstype rbd` the image with Ceph's options.
+    /// The node's name for the backing store: the path, or for `bstype rbd` the image with its Ceph options.
     pub fn medium(&self) -> Option<Cow<'_, str>> {
         let path = self.path.as_deref()?;
         if self.store != StoreType::Rbd {
@@ -226,12 +227,12 @@ impl LunSpec {
         )
     }
 
-    /// The words of its bsopts that are for the unit, and not for Ceph.
+    /// The bsopts entries that apply to the LUN itself rather than to Ceph.
     pub fn own_options(&self) -> impl Iterator<Item = &str> {
         self.options().filter(|(is_cephs, _)| !is_cephs).map(|(_, word)| word)
     }
 
-    /// What is to be said of those that mean nothing. They are no errors: tgt takes any.
+    /// Warnings about unknown bsopts entries. They are not errors, because tgt accepts anything.
     pub fn idle_options(&self) -> impl Iterator<Item = String> {
         const WORDS: [&str; 2] = [ZERO_COPY, crate::config::ALLOW_IN_USE];
         let is_known = |word: &&str| {
@@ -243,7 +244,8 @@ impl LunSpec {
         })
     }
 
-    /// tgt has `cluster=` for Ceph's cluster, and no colons: what follows one is the unit's.
+    /// Splits bsopts, and flags the entries for Ceph. In tgt, `cluster=` names the Ceph cluster and colons are not used, so a
+    /// `cluster=` after a colon belongs to the LUN.
     fn options(&self) -> impl Iterator<Item = (bool, &str)> {
         let parts = self.bsopts.iter().flat_map(|options| options.split(':')).enumerate();
         let words = parts.flat_map(|(at, part)| part.split(';').map(move |word| (at, word.trim())));
@@ -256,25 +258,25 @@ impl LunSpec {
     }
 }
 
-/// Among bsopts: large reads are sent from the page cache without a copy.
+/// The bsopts entry that sends large reads from the page cache without copying.
 pub const ZERO_COPY: &str = "zero-copy";
 
-/// What a unit is at this moment.
+/// The current state of a LUN.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LunInfo {
-    /// Bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// The medium is there (an initiator may have ejected it).
+    /// The medium is present (an initiator may have ejected it).
     pub online: bool,
-    /// An initiator prevents removal.
+    /// An initiator has prevented medium removal.
     pub prevent_removal: bool,
-    /// Writes are refused: by the administrator or since the device is read-only.
+    /// Writes are refused, either by the administrator or because the device is read-only.
     pub readonly: bool,
     /// Software write protect (control mode page).
     pub swp: bool,
 }
 
-/// Sent and received by one connection.
+/// The traffic counters of one connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConnectionStats {
     /// Data bytes from the initiator.
@@ -296,60 +298,60 @@ pub struct ConnectionStats {
 pub struct ConnectionView {
     /// Connection id.
     pub cid: u32,
-    /// Where the initiator is.
+    /// The initiator's address.
     pub address: IpAddr,
-    /// Where it came to.
+    /// The local address that the initiator connected to.
     pub local: SocketAddr,
-    /// Its counters.
+    /// Traffic counters.
     pub stats: ConnectionStats,
 }
 
-/// A session, for show and stat.
+/// A session, as the `show` and `stat` operations report it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionView {
     /// Session id (TSIH), unique within the daemon.
     pub sid: u64,
     /// Initiator's iSCSI name.
     pub initiator: String,
-    /// Its alias.
+    /// The initiator's alias.
     pub alias: Option<String>,
-    /// Its connections, by cid.
+    /// The connections, sorted by CID.
     pub connections: Vec<ConnectionView>,
-    /// What was negotiated: key and value, as `--mode session --op show` prints them.
+    /// The negotiated keys and values, as `--mode session --op show` prints them.
     pub negotiated: Vec<(&'static str, String)>,
 }
 
 /// Counters of reads or of writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IoStats {
-    /// Bytes asked for.
+    /// Bytes requested.
     pub submitted_bytes: u64,
-    /// Commands begun.
+    /// Commands started.
     pub submitted: u64,
-    /// Bytes moved.
+    /// Bytes transferred.
     pub done_bytes: u64,
-    /// Commands ended.
+    /// Commands completed.
     pub done: u64,
-    /// Commands per second, over the last seconds.
+    /// Commands per second, over the last few seconds.
     pub per_second: u64,
-    /// Bytes per second, over the last seconds.
+    /// Bytes per second, over the last few seconds.
     pub bytes_per_second: u64,
     /// Time from command to status.
     pub latency: Histogram,
 }
 
-/// What one initiator did on one unit.
+/// The I/O statistics of one initiator on one LUN.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NexusStats {
-    /// Its session.
+    /// The session ID.
     pub sid: u64,
-    /// Its name.
+    /// The initiator's name.
     pub initiator: String,
     /// Reads.
     pub read: IoStats,
     /// Writes.
     pub write: IoStats,
-    /// Commands that ended with CHECK CONDITION for an error of the medium or of the unit.
+    /// Commands that ended with CHECK CONDITION because of an error of the medium or the LUN.
     pub errors: u64,
 }
 
@@ -366,7 +368,7 @@ impl IoStats {
 }
 
 impl NexusStats {
-    /// Adds what another initiator did.
+    /// Adds another initiator's counters.
     pub fn add(&mut self, other: &NexusStats) {
         self.read.add(&other.read);
         self.write.add(&other.write);
@@ -374,7 +376,7 @@ impl NexusStats {
     }
 }
 
-/// A secret that does not show itself in logs.
+/// A secret that is hidden in logs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Secret(pub String);
@@ -394,79 +396,80 @@ pub struct Account {
     pub password: Secret,
 }
 
-/// Who must prove what.
+/// The authentication requirements for a login.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuthSnapshot {
-    /// An initiator is one of these; empty: anybody.
+    /// The accounts that an initiator can authenticate as. If empty, no authentication is needed unless `required` is set.
     pub incoming: Vec<Account>,
-    /// How the target proves itself, where it is asked to.
+    /// The account that the target authenticates as, if the initiator asks for mutual CHAP.
     pub outgoing: Option<Account>,
-    /// Where `incoming` is empty, that lets nobody in: its last account was deleted.
+    /// Makes an empty `incoming` admit nobody. Set when the last account was deleted.
     pub required: bool,
 }
 
 impl AuthSnapshot {
-    /// Nobody can prove himself, though he has to.
+    /// Whether authentication is required but no account exists, so that every login fails.
     pub fn is_closed(&self) -> bool {
         self.required && self.incoming.is_empty()
     }
 
-    /// Everybody gets in.
+    /// Whether logins need no authentication.
     pub fn is_open(&self) -> bool {
         !self.required && self.incoming.is_empty()
     }
 }
 
-/// Where a login is sent instead.
+/// The address that logins are redirected to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redirect {
-    /// Address: a number or a name; IPv6 in brackets or not.
+    /// An IP address or host name. IPv6 may be written with or without brackets.
     pub address: String,
-    /// Port; empty: none was given.
+    /// The port, or empty if none was given.
     pub port: String,
-    /// Kind of the redirect; None until it was set (no redirect happens).
+    /// Whether the redirect is permanent. Logins are not redirected while this is `None`.
     pub permanent: Option<bool>,
 }
 
 /// A target as reactor threads see it.
 #[derive(Clone, Debug)]
 pub struct TargetSnapshot {
-    /// Its id.
+    /// The target ID.
     pub tid: Tid,
-    /// Its iSCSI name.
+    /// The target's iSCSI name.
     pub name: String,
-    /// State is `ready`; otherwise logins are refused (service unavailable) while running sessions go on.
+    /// Whether the state is `ready`. If not, logins are refused (service unavailable), but existing sessions continue.
     pub ready: bool,
-    /// Keys for the negotiation, NOP settings.
+    /// Negotiation keys and NOP settings.
     pub params: TargetParams,
-    /// Accounts.
+    /// CHAP accounts.
     pub auth: AuthSnapshot,
-    /// Who may see it and log in: [`Acl::admits`].
+    /// The initiators that may discover the target and log in. See [`Acl::admits`].
     pub acl: Arc<Acl>,
-    /// Redirect.
+    /// The login redirect, if one is configured.
     pub redirect: Option<Redirect>,
-    /// Units by number; LUN 0, the controller, is one of them.
+    /// The LUNs by number, including the controller at LUN 0.
     pub luns: Vec<(u64, LunHandle)>,
-    /// Of the units that not everybody sees alike, by number.
+    /// The mappings of the LUNs that not all initiators see alike, by LUN.
     pub mappings: BTreeMap<u64, Mapping>,
-    /// Initiators for which other accounts count than `auth`.
+    /// Per-initiator accounts, which override `auth`.
     pub own_auth: Vec<(String, AuthSnapshot)>,
-    /// It is a service of the cluster: it has no sessions while it is not `ready`.
+    /// Set if the target is a cluster service. Such a target has no sessions while it is not `ready`.
     pub served: Option<Arc<crate::served::ServedTarget>>,
 }
 
 impl TargetSnapshot {
-    /// What `initiator` has to prove.
+    /// The authentication requirements for `initiator`.
     pub fn auth_of(&self, initiator: &str) -> &AuthSnapshot {
         self.own_auth.iter().find(|(name, _)| same_name(name, initiator)).map_or(&self.auth, |(_, auth)| auth)
     }
 
-    /// Where it is reached; none: wherever the daemon listens.
+    /// The target's own portals. If there are none, it is reachable wherever the daemon listens.
     pub fn portals(&self) -> &[Portal] {
         self.served.as_ref().map_or(self.params.portals(), |served| &served.portals)
     }
 
-    /// The units that `initiator` sees. Of two under one number it is the one with a mapping, so that a disk takes the controller's place.
+    /// The LUNs that `initiator` sees. If two have the same number, the one with a mapping wins, so that a disk can replace the
+    /// controller.
     pub fn units_of(&self, initiator: &str) -> BTreeMap<u64, (LunHandle, Sight)> {
         let (mapped, plain): (Vec<_>, Vec<_>) =
             self.luns.iter().partition(|(lun, _)| self.mappings.contains_key(lun));
@@ -493,9 +496,9 @@ pub struct Portal {
 /// Everything that logins depend on.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
-    /// Rises with every publication.
+    /// Increases with every published snapshot.
     pub generation: u64,
-    /// System state is `ready`; otherwise new connections are closed at once.
+    /// Whether the system state is `ready`. If not, new connections are closed immediately.
     pub online: bool,
     /// Targets by tid.
     pub targets: Vec<Arc<TargetSnapshot>>,
@@ -506,7 +509,8 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// The target called `name`, in any letter case. Where two differ in that alone, as tgt lets them, each has its own.
+    /// Finds the target called `name`, ignoring case. tgt allows names that differ only in case, so an exact match takes
+    /// precedence.
     pub fn target_by_name(&self, name: &str) -> Option<&Arc<TargetSnapshot>> {
         let exact = self.targets.iter().find(|t| t.name == name);
         exact.or_else(|| self.targets.iter().find(|t| same_name(&t.name, name)))
@@ -518,70 +522,71 @@ impl Snapshot {
     }
 }
 
-/// What the engine does for the control plane.
+/// The operations that the engine performs for the control plane.
 pub trait Backend {
-    /// Opens the unit's medium and makes the unit. `target` is the name of its target. A path that cannot be opened is
-    /// [`TgtError::InvalidRequest`], and the detail says which and why; so is one that the system or another unit uses,
-    /// unless `bsopts` has `allow-in-use`. Without a path the unit has no medium and is offline. A
-    /// [`DeviceType::Controller`] has no medium and cannot fail. Sessions of the target learn of the unit by the
-    /// snapshot that follows.
+    /// Opens the backing store and creates the LUN. `target` is the name of its target.
+    ///
+    /// Fails with [`TgtError::InvalidRequest`] and a detailed reason if the path cannot be opened, or if the system or another
+    /// LUN uses it and `bsopts` lacks `allow-in-use`. Without a path, the LUN has no medium and is offline. A
+    /// [`DeviceType::Controller`] has no medium and cannot fail. The target's sessions see the LUN with the next snapshot.
     fn open_lun(&mut self, tid: Tid, target: &str, spec: &LunSpec) -> Result<LunHandle, Refusal>;
 
-    /// Applies one change; `spec` is the unit's specification with the change in it. Where this fails the unit is as it
-    /// was before.
+    /// Applies one change. `spec` already includes the change. On failure, the LUN is left unchanged.
     fn update_lun(&mut self, unit: LunHandle, change: &LunChange, spec: &LunSpec) -> Result<(), Refusal>;
 
-    /// The backing stores that are shown. As with tgt, `rbd` among them says that the machine is set up for Ceph.
+    /// The backing store types to list. As in tgt, `rbd` is listed only if the host is set up for Ceph.
     fn stores(&self) -> Vec<StoreType> {
         StoreType::ALL.into_iter().filter(|store| *store != StoreType::Rbd || self.has_ceph()).collect()
     }
 
-    /// Whether the machine is a client of Ceph.
+    /// Whether the host is a Ceph client.
     fn has_ceph(&self) -> bool {
         false
     }
 
-    /// The name that all nodes have for the device at `path` that serve it as one disk; none: it is this node's alone.
+    /// The name for the device at `path` that is common to all nodes that serve it as one disk. `None` if the device is local to
+    /// this node.
     fn common_name(&self, path: &str) -> Option<String> {
         let _ = path;
         None
     }
 
-    /// Whoever brought the unit back knows that data of it were lost, and takes it as it is: its flushes succeed again. Hosts that came by
-    /// another unit of the disk still hear of it once.
+    /// Accepts a loss of data that the administrator acknowledged by bringing the LUN back online, so that its flushes succeed
+    /// again. Hosts that use the disk through another LUN still get the error once.
     fn accept_loss(&mut self, unit: LunHandle);
 
-    /// Whether commands of the unit are in flight.
+    /// Whether the LUN has commands in flight.
     fn is_busy(&self, unit: LunHandle) -> bool;
 
-    /// Closes the unit; its commands are aborted and waited for. Then the handle is dead and the medium is free.
+    /// Closes the LUN, aborting its commands and waiting for them. Afterwards the handle is invalid and the backing store is
+    /// released.
     fn close_lun(&mut self, unit: LunHandle) -> Result<(), Refusal>;
 
-    /// What the unit is now.
+    /// The LUN's current state.
     fn lun_info(&self, unit: LunHandle) -> LunInfo;
 
-    /// What every initiator did on the unit, by session.
+    /// The LUN's I/O statistics, by session.
     fn lun_stats(&self, unit: LunHandle) -> Vec<NexusStats>;
 
-    /// Hands out the state for logins. On return every login that is decided later is decided by it.
+    /// Publishes the state for logins. Every login that is decided after this returns uses the new snapshot.
     fn publish(&mut self, snapshot: Arc<Snapshot>);
 
     /// Sessions of the target, newest first.
     fn sessions(&self, tid: Tid) -> Vec<SessionView>;
 
-    /// How many sessions there are, by the name of their target.
+    /// The number of sessions, by target name.
     fn session_counts(&self) -> BTreeMap<String, usize>;
 
-    /// Drops one connection: [`TgtError::NoSession`] or [`TgtError::NoConnection`] where it is not there.
+    /// Drops one connection. Fails with [`TgtError::NoSession`] or [`TgtError::NoConnection`] if it does not exist.
     fn drop_connection(&mut self, tid: Tid, sid: u64, cid: u32) -> Result<(), Refusal>;
 
-    /// Drops every session of the target, or the one of that id, and returns when they and their tasks are gone.
+    /// Drops all sessions of the target, or only session `sid`. Returns when the sessions and their tasks have ended.
     fn drop_sessions(&mut self, tid: Tid, sid: Option<u64>);
 
-    /// Listens at `host` (None: everywhere, IPv4 and IPv6) and `port`. Gives the addresses that it listens on.
+    /// Listens on `host` (`None` for all IPv4 and IPv6 addresses) and `port`. Returns the bound addresses.
     fn open_portal(&mut self, host: Option<&str>, port: u16, tag: u16) -> Result<Vec<SocketAddr>, Refusal>;
 
-    /// Stops listening there. Connections that were accepted go on.
+    /// Stops listening on `address`. Established connections continue.
     fn close_portal(&mut self, address: SocketAddr) -> Result<(), Refusal>;
 
     /// The addresses that the last successful [`Backend::open_portal`] left out because they are in use.

@@ -1,11 +1,11 @@
-//! Many requests that are one change: what `tgt-admin` sends.
+//! Batches: many requests that form one change, as `tgt-admin` sends them.
 //!
-//! A batch has groups, each of which stands or falls as a whole; those that stand are kept with one write and take effect
-//! in one moment, so that no login finds a target half changed. A group that failed is tried again after the others, which
-//! may have made room for it: a disk that goes from one target to another, a number that gets free.
+//! A batch consists of groups, each of which succeeds or fails as a whole. The successful groups are persisted with one write and
+//! take effect atomically, so no login sees a half-changed target. A failed group is retried after the others, because they may
+//! have freed what it needs, such as a number or a disk that moves to another target.
 //!
-//! The batch says for which revision of the configuration it was made. Where somebody changed a target since then, requests
-//! for that target are refused: a plan that is out of date must not undo what it did not know of.
+//! A batch names the configuration revision that it was planned against. If a target has changed since then, requests for that
+//! target are refused, because a stale plan must not undo changes that it did not know about.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,57 +19,57 @@ use super::error::{Refusal, TgtError};
 use super::reach::group_at;
 use crate::mgmt::{Mode, Op, Request, Response, verb};
 
-/// How often groups that failed are tried again while others succeed.
+/// Maximum number of passes over the failed groups while other groups keep succeeding.
 const ROUNDS_MAX: usize = 8;
 
-/// See the module.
+/// Groups of requests that are applied as one change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Batch {
-    /// The revision that it was made for.
+    /// The revision that the batch was planned against.
     pub seen: u64,
-    /// Targets that targets.conf names: they are its own now, and go with it.
+    /// The targets that targets.conf lists. They now belong to that file, and are deleted when it no longer lists them.
     pub listed: Vec<String>,
-    /// On these targets, sessions end whose initiators may not log in any more.
+    /// Ends the sessions on these targets whose initiators may no longer log in.
     pub force: bool,
-    /// The requests.
+    /// The requests, in groups that each succeed or fail as a whole.
     pub groups: Vec<Vec<Request>>,
 }
 
-/// What became of it.
+/// The result of a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchDone {
-    /// The revision that it met.
+    /// The revision before the batch.
     pub met: u64,
-    /// The revision that it left.
+    /// The revision after the batch.
     pub revision: u64,
-    /// Of each group why it failed, or none.
+    /// For each group, why it failed, or `None` if it succeeded.
     pub failed: Vec<Option<Failed>>,
-    /// Sessions whose initiators may not log in any more.
+    /// Sessions whose initiators may no longer log in.
     pub excluded: Vec<Excluded>,
-    /// What there is to say of requests that were carried out.
+    /// Warnings from the requests that succeeded.
     pub remarks: Vec<String>,
 }
 
-/// A group that failed. Nothing of it happened.
+/// A failed group. None of its requests took effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failed {
-    /// The request that was refused, from 0.
+    /// The index of the refused request, from 0.
     pub request: usize,
-    /// tgt's number of the error.
+    /// tgt's error number.
     pub code: u32,
-    /// Why.
+    /// The reason.
     pub detail: String,
 }
 
-/// A session whose initiator may not log in any more.
+/// A session whose initiator may no longer log in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Excluded {
-    /// Its target.
+    /// The target's name.
     pub target: String,
     /// The initiator's name.
     pub initiator: String,
-    /// Where it is.
+    /// The initiator's address.
     pub address: Option<IpAddr>,
 }
 
@@ -79,7 +79,7 @@ pub(super) fn is_batch(request: &Request) -> bool {
 }
 
 impl Batch {
-    /// The request that carries it.
+    /// Wraps the batch in a management request.
     pub fn request(&self) -> serde_json::Result<Request> {
         let payload = format!("{} {}", verb::BATCH, serde_json::to_string(self)?);
         Ok(Request { payload, ..Request::new(Mode::Plinth, Op::Plinth) })
@@ -100,7 +100,7 @@ impl Control {
         serde_json::to_string(&done).map_err(|e| Refusal::new(TgtError::Unknown, e.to_string()))
     }
 
-    /// Carries out a batch. An error is one of keeping it: then nothing of it happened.
+    /// Applies a batch. An error means that it could not be persisted, and that none of it took effect.
     pub fn batch(
         &mut self,
         batch: &Batch,
@@ -131,7 +131,7 @@ impl Control {
         Ok(BatchDone { met, revision: self.revision, failed, excluded, remarks })
     }
 
-    /// Of each group why it failed, and what there is to say of the others.
+    /// Applies the groups. Returns why each failed group failed, and the warnings of the others.
     fn groups(
         &mut self,
         groups: &[Vec<Request>],
@@ -189,7 +189,7 @@ impl Control {
         done.map(|()| texts).map_err(failed)
     }
 
-    /// Remembers which targets are those of targets.conf.
+    /// Marks the named targets as belonging to targets.conf.
     fn list(&mut self, names: &[String]) {
         let names: std::collections::BTreeSet<&str> = names.iter().map(String::as_str).collect();
         let new = |t: &&mut Arc<super::Target>| {
@@ -200,8 +200,8 @@ impl Control {
         }
     }
 
-    /// Sessions whose initiators could not log in now: on targets whose rules, portals or accounts changed, and by force on all that are
-    /// listed.
+    /// Finds the sessions whose initiators could not log in now. Checks the targets whose ACL, portals or accounts changed, and
+    /// with `force` all listed targets.
     fn excluded(
         &self,
         batch: &Batch,
@@ -239,7 +239,7 @@ impl Control {
     }
 }
 
-/// Whether somebody who could log in cannot do so any more with what he had.
+/// Whether credentials that were valid under `old` are invalid under `new`.
 fn is_narrower(old: &AuthSnapshot, new: &AuthSnapshot) -> bool {
     !new.is_open() && (old.is_open() || old.incoming.iter().any(|account| !new.incoming.contains(account)))
 }
@@ -280,7 +280,7 @@ mod tests {
             let batch = Batch { seen: self.control.revision, force, groups: groups.to_vec(), listed: vec![] };
             let before = self.backend.published;
             let text = self.control.apply(&batch.request().unwrap(), &mut self.backend).response.unwrap();
-            // A target that goes is taken off first: its sessions must not come to one that gets its number.
+            // A deleted target is unpublished first, so that its sessions cannot reach a new target with the same ID.
             let deletes = |r: &Request| r.mode == Mode::Target.to_wire() && r.op == Op::Delete.to_wire();
             let most = 1 + usize::from(groups.iter().flatten().any(deletes));
             assert!(self.backend.published <= before + most, "logins found something in between");
@@ -321,7 +321,7 @@ mod tests {
         let there = [("iqn.a", "/a"), ("iqn.d", "/d")].map(|(a, b)| (a.to_owned(), b.to_owned()));
         assert_eq!(d.paths(), there);
         assert_eq!(d.backend.units.len(), units + 2);
-        // A taken number is no reason to touch its owner.
+        // A request for an ID that is in use must not affect the target that has it.
         assert!(d.failures(&[make(1, "iqn.e", "/e")]).contains("tid 1 is taken"));
         assert_eq!(d.paths(), there);
     }
@@ -330,7 +330,7 @@ mod tests {
     fn disks_and_numbers_change_their_owners() {
         let mut d = Daemon::new(&[make(1, "iqn.a", "/a"), make(2, "iqn.b", "/b")]);
         let unit = |op, tid, payload: &str| r(Mode::Device, op, tid, payload);
-        // The first group needs what the second one gives up.
+        // The first group needs the disk that the second one releases.
         let take = vec![unit(Op::Delete, 1, ""), unit(Op::New, 1, "path=/b")];
         let give = vec![unit(Op::Delete, 2, "")];
         assert_eq!(d.failures(&[take, give]), "");
@@ -338,7 +338,7 @@ mod tests {
         let group = [vec![r(Mode::Target, Op::Delete, 1, "")], make(1, "iqn.c", "/b")].concat();
         assert_eq!(d.failures(&[group]), "");
         assert_eq!(d.paths()[1], ("iqn.c".into(), "/b".into()));
-        // What was let go of in vain comes back.
+        // A LUN that was closed early for a group that then failed is reopened.
         let vain = vec![unit(Op::Delete, 1, ""), unit(Op::New, 1, "path=/b"), unit(Op::Update, 1, "zork=1")];
         assert!(d.failures(&[vain]).starts_with("0: "));
         assert_eq!(d.paths()[1], ("iqn.c".into(), "/b".into()));
@@ -356,10 +356,10 @@ mod tests {
             account(Op::New, "user=joe,password=two"),
             account(Op::Bind, "user=joe"),
         ];
-        // `batch` sees to it that one snapshot is all that logins get.
+        // `batch` checks that logins see only one snapshot.
         assert_eq!(d.failures(&[change.to_vec()]), "");
         assert_eq!(d.snapshot(1).auth.incoming[0].password.0, "two");
-        // Stopped after its first step, as by a tool of tgt, it is closed.
+        // If the change stops after its first step, as it can with tgt's tools, the target admits nobody.
         d.control.apply(&change[0], &mut d.backend).response.unwrap();
         assert!(d.snapshot(1).auth.is_closed());
         d.control.apply(&change[1], &mut d.backend).response.unwrap();
@@ -400,7 +400,7 @@ mod tests {
                 let left = |tid| d.backend.sessions.get(&tid).map_or(0, Vec::len);
                 assert_eq!((left(1), left(2)), (usize::from(!(excludes && force)), 1), "{change:?}");
                 if excludes && !force {
-                    // Whoever was told of it and says --force then is not too late.
+                    // Repeating the batch with --force after the warning still ends the session.
                     let batch = Batch { force: true, listed: vec!["iqn.a".into()], ..Batch::default() };
                     let done = d.control.batch(&batch, &mut d.backend, &mut |_| Ok(())).unwrap();
                     assert_eq!((done.excluded.len(), d.backend.sessions.get(&1).map_or(0, Vec::len)), (1, 0));

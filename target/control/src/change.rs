@@ -1,4 +1,4 @@
-//! A change of what is configured: as a whole or not at all.
+//! Atomic configuration changes.
 //!
 //! ```text
 //!   copy of the state ─▶ requests: state changed, units and portals opened ─▶ kept on the disk ─▶ the engine's logins
@@ -6,8 +6,8 @@
 //!          └───── everything back ◀───────┴────────────────────────────────────┘                 units and sessions end
 //! ```
 //!
-//! What cannot be taken back (units closed, sessions ended) waits until the change is kept. A medium that is needed again
-//! before, in another unit, is let go of early, and its unit opened anew where the change fails.
+//! Irreversible steps (closing LUNs, ending sessions) are deferred until the change is persisted. If another LUN needs a backing
+//! store before then, the old LUN is closed early, and is reopened if the change fails.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,60 +17,60 @@ use super::delta::Delta;
 use super::error::{Refusal, TgtError};
 use super::{Configured, Control, SavedState, Target};
 
-/// Takes a change to where the next start finds it. What it refuses does not happen.
+/// Persists a change for the daemon's next start. If it fails, the change is rolled back.
 pub type Keep<'a> = &'a mut dyn FnMut(&Change<'_>) -> Result<(), Refusal>;
 
-/// What is to be kept.
+/// A change that is about to be persisted.
 pub struct Change<'a> {
     control: &'a Control,
     before: &'a Configured,
 }
 
 impl Change<'_> {
-    /// All that the next start needs.
+    /// The complete state that the next start needs.
     pub fn state(&self) -> SavedState {
         self.control.saved_for_next_start()
     }
 
-    /// What of it is new.
+    /// The difference from the previous state.
     pub fn delta(&self) -> Delta {
         Delta::between(self.before, &self.control.conf)
     }
 }
 
-/// Done already; how to take it back follows from it.
+/// A step that has been performed, with the data needed to undo it.
 #[derive(Debug)]
 enum Done {
     OpenedUnit(LunHandle),
-    /// What makes it as it was, in order.
+    /// Holds the changes that restore the LUN, in order.
     UpdatedUnit(LunHandle, Vec<LunChange>, Box<LunSpec>),
-    /// Its medium was needed.
+    /// Closed early because its backing store was needed.
     ClosedUnit(LunHandle),
     OpenedPortal(SocketAddr),
     ClosedPortal(Portal),
 }
 
-/// To do once the change is kept.
+/// A step that is deferred until the change is persisted.
 #[derive(Debug)]
 enum Later {
     CloseUnit(LunHandle),
     ClosePortal(Portal),
-    /// The unit was brought back.
+    /// The LUN was brought back online.
     AcceptLoss(LunHandle),
-    /// The target is gone: its sessions end, then its units.
+    /// The target was deleted: end its sessions, and then close its LUNs.
     EndTarget(Tid, Vec<LunHandle>),
 }
 
-/// What the change that is being made did so far.
+/// The progress of the current change.
 #[derive(Debug, Default)]
 pub(super) struct Work {
     done: Vec<Done>,
     later: Vec<Option<Later>>,
-    /// The revision that the requests were thought out for, where they say so.
+    /// The revision that the requests were planned against, if they name one.
     pub seen: Option<u64>,
 }
 
-/// A moment to go back to.
+/// A savepoint for rollback.
 struct Mark {
     conf: Configured,
     done: usize,
@@ -78,7 +78,7 @@ struct Mark {
 }
 
 impl Work {
-    /// Refuses what was decided by an earlier state of the target.
+    /// Refuses a request that was planned against an earlier state of the target.
     pub fn check_seen(&self, target: &Target, revision: u64) -> Result<(), Refusal> {
         match self.seen {
             Some(seen) if target.changed > seen && target.changed <= revision => {
@@ -90,7 +90,7 @@ impl Work {
 }
 
 impl Configured {
-    /// Whether it is the same state, not only an equal one.
+    /// Whether both are the same state by identity, and not merely equal.
     fn is(&self, other: &Configured) -> bool {
         let same_targets = self.targets.len() == other.targets.len()
             && self.targets.values().zip(other.targets.values()).all(|(a, b)| Arc::ptr_eq(a, b));
@@ -108,7 +108,7 @@ impl Configured {
 }
 
 impl Control {
-    /// Does `work` and has it kept, or leaves everything as it was.
+    /// Runs `work` and persists the result, or rolls everything back.
     pub(super) fn change<T>(
         &mut self,
         backend: &mut dyn Backend,
@@ -130,7 +130,7 @@ impl Control {
             }
             Err(refusal) => {
                 let reopened = self.back_to(mark, backend);
-                // Nobody goes back further than that.
+                // This was the outermost rollback, so nothing is left to undo.
                 self.work.done.clear();
                 self.work.later.clear();
                 if reopened {
@@ -141,7 +141,7 @@ impl Control {
         }
     }
 
-    /// A part of a change that may fail without the rest of it.
+    /// Runs a part of a change that can fail without failing the rest.
     pub(super) fn part<T>(
         &mut self,
         backend: &mut dyn Backend,
@@ -159,7 +159,7 @@ impl Control {
         Mark { conf: self.conf.clone(), done: self.work.done.len(), later: self.work.later.len() }
     }
 
-    /// The change is kept: logins are decided by it from now on, and what it takes away goes.
+    /// Commits a persisted change: publishes it for logins, and runs the deferred removals.
     fn settle(&mut self, changed: bool, backend: &mut dyn Backend) {
         self.work.done.clear();
         let mut ended = Vec::new();
@@ -175,7 +175,7 @@ impl Control {
             return;
         }
         self.revision += 1;
-        // A target that came in the place of an ended one must not get the sessions of that.
+        // A target that replaces a deleted one must not inherit its sessions.
         let tids: Vec<Tid> = ended.iter().map(|(tid, _)| *tid).collect();
         self.publish_without(&tids, backend);
         for (tid, units) in ended {
@@ -187,7 +187,7 @@ impl Control {
         }
     }
 
-    /// True: units were opened anew, which logins have to learn.
+    /// Rolls back to `mark`. Returns true if LUNs were reopened, which requires a new snapshot.
     fn back_to(&mut self, mark: Mark, backend: &mut dyn Backend) -> bool {
         let undo = self.work.done.split_off(mark.done);
         self.work.later.truncate(mark.later);
@@ -210,12 +210,12 @@ impl Control {
                 Done::ClosedUnit(unit) => match self.owner(unit) {
                     Some((tid, lun)) => {
                         let again = self.reopen_unit(tid, lun, backend);
-                        // A way back beyond this one finds the unit closed too.
+                        // A rollback to an earlier mark must also see that the LUN was closed.
                         self.work.done.push(Done::ClosedUnit(unit));
                         self.work.done.extend(again.map(Done::OpenedUnit));
                         reopened = true;
                     }
-                    // An earlier part of the change gave it up, and that part stands.
+                    // An earlier, successful part of the change deleted the LUN.
                     None => self.work.done.push(Done::ClosedUnit(unit)),
                 },
                 Done::ClosedPortal(portal) if self.conf.portals.contains(&portal) => {
@@ -248,7 +248,7 @@ impl Control {
         Some(handle)
     }
 
-    /// Opens a unit. Where that fails, media that this change gives up are let go of, and it is tried again.
+    /// Opens a LUN. On failure, closes the backing stores that this change releases, and retries.
     pub(super) fn open_unit(
         &mut self,
         tid: Tid,
@@ -265,7 +265,7 @@ impl Control {
         Ok(opened)
     }
 
-    /// Opens a portal, in the place of one that this change closes where need be.
+    /// Opens a portal. If necessary, first closes the portals that this change removes.
     pub(super) fn listen(
         &mut self,
         host: Option<&str>,
@@ -281,7 +281,7 @@ impl Control {
         Ok(opened)
     }
 
-    /// Changes a unit, and remembers what makes it as it was.
+    /// Changes a LUN, and records how to undo the change.
     pub(super) fn update_unit(
         &mut self,
         unit: LunHandle,
@@ -307,13 +307,13 @@ impl Control {
         self.work.later.push(Some(Later::ClosePortal(portal)));
     }
 
-    /// The controller goes last.
+    /// Schedules the teardown of a target. The controller is closed last.
     pub(super) fn end_target_later(&mut self, target: &Target) {
         let units = target.luns.values().rev().map(|l| l.handle).collect();
         self.work.later.push(Some(Later::EndTarget(target.tid, units)));
     }
 
-    /// Does now what would have been done later, as far as it can be taken back. False: there was nothing.
+    /// Performs the deferred steps now, as far as they can be undone. Returns false if there were none.
     fn let_go(&mut self, backend: &mut dyn Backend) -> bool {
         let before = self.work.done.len();
         for slot in &mut self.work.later {

@@ -1,4 +1,4 @@
-//! File name patterns: `*`, `?`, `[a-z]`, `{a,b}`, and a backslash before a character that is meant.
+//! File name patterns: `*`, `?`, `[a-z]`, `{a,b}`, and a backslash to escape a character.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -12,8 +12,8 @@ pub(super) fn is_pattern(text: &str) -> bool {
     text.contains(['*', '?', '[', '{', '\\'])
 }
 
-/// The files that a pattern finds, sorted within each alternative of its braces. Names that begin with a dot are found
-/// only by a pattern that begins with one.
+/// The files that match a pattern, sorted within each brace alternative. Names that begin with a dot match only a pattern that
+/// begins with one.
 pub(super) fn expand(pattern: &Path, files: &dyn Files) -> Result<Vec<PathBuf>, String> {
     let text = pattern.to_str().ok_or("the pattern is not UTF-8 text")?;
     let mut found = Vec::new();
@@ -44,7 +44,7 @@ pub(super) fn expand(pattern: &Path, files: &dyn Files) -> Result<Vec<PathBuf>, 
 fn step(places: Vec<PathBuf>, name: &str, files: &dyn Files) -> Vec<PathBuf> {
     if !is_pattern(name) {
         let joined = places.into_iter().map(|p| p.join(name));
-        // What is there: a later pattern lists it, or a read says that it is not.
+        // No existence check: a later pattern lists the directory, or the read reports that the file is missing.
         return joined.collect();
     }
     let pattern: Vec<char> = name.chars().collect();
@@ -63,7 +63,7 @@ fn step(places: Vec<PathBuf>, name: &str, files: &dyn Files) -> Vec<PathBuf> {
     next
 }
 
-/// The text without braces, once for each way to choose in them.
+/// Expands the braces in `text` into all alternatives.
 fn braces(text: &str) -> Result<Vec<String>, String> {
     let mut done = Vec::new();
     let mut left = vec![text.to_owned()];
@@ -103,8 +103,8 @@ fn first_brace(text: &str) -> Option<(&str, Vec<&str>, &str)> {
     None
 }
 
-/// Whether the whole of `text` is what `pattern` means. Takes time in the product of their lengths at most: of several
-/// stars only the last has to be tried again.
+/// Whether `pattern` matches all of `text`. The time is at most the product of their lengths, because only the last star needs
+/// backtracking.
 fn matches(pattern: &[char], text: &[char]) -> bool {
     let (mut p, mut t) = (0, 0);
     let mut star: Option<(usize, usize)> = None;
@@ -127,7 +127,7 @@ fn matches(pattern: &[char], text: &[char]) -> bool {
     pattern.get(p..).is_some_and(|rest| rest.iter().all(|c| *c == '*'))
 }
 
-/// How much of `pattern` one character uses up.
+/// If `c` matches the start of `pattern`, returns the number of pattern characters consumed.
 fn match_one(pattern: &[char], c: char) -> Option<usize> {
     match pattern.first()? {
         '?' => Some(1),
@@ -140,7 +140,7 @@ fn match_one(pattern: &[char], c: char) -> Option<usize> {
 fn set(pattern: &[char], c: char) -> Option<usize> {
     let negated = matches!(pattern.get(1), Some('!' | '^'));
     let begin = if negated { 2 } else { 1 };
-    // A ] that comes first is one of the set.
+    // A leading ] is a member of the set.
     let end = begin + 1 + pattern.get(begin + 1..)?.iter().position(|c| *c == ']')?;
     let mut members = pattern.get(begin..end)?;
     let mut found = false;

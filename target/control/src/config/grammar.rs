@@ -1,4 +1,4 @@
-//! The grammar of a line, as rules of nom.
+//! The grammar of a line, written with nom.
 //!
 //! ```text
 //! line     = end | begin | option
@@ -9,8 +9,9 @@
 //! quoted   = a quote, anything but that quote unless a backslash stands before it, the same quote
 //! ```
 //!
-//! A rule that does not fit lets the next one try ([`Err::Error`]). Once its beginning fits nothing else can be meant: from there on
-//! [`or_say`] ends the reading with what would be right ([`Err::Failure`]). Where a line stands is for the caller to say.
+//! If a rule does not match, the next one is tried ([`Err::Error`]). Once the start of a rule has matched, no other rule can
+//! apply, so [`or_say`] stops parsing with a message about what was expected ([`Err::Failure`]). The caller adds the line's
+//! location.
 
 use nom::branch::alt;
 use nom::bytes::complete::{tag, tag_no_case, take_till, take_while, take_while1};
@@ -21,7 +22,7 @@ use nom::multi::{fold_many0, many0_count};
 use nom::sequence::{delimited, pair, preceded, terminated};
 use nom::{Err, IResult, Parser};
 
-/// What is wrong, and what would be right; empty where another rule may fit.
+/// An error message that says what is wrong and what was expected. Empty if another rule may match.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Wrong(String);
 
@@ -37,7 +38,7 @@ impl<I> ParseError<I> for Wrong {
 
 type Parsed<'t, T> = IResult<&'t str, T, Wrong>;
 
-/// `rule`, and where it does not fit, nothing else does.
+/// Runs `rule`, and turns a mismatch into a fatal error with the message `what`.
 fn or_say<'t, T>(
     mut rule: impl Parser<&'t str, Output = T, Error = Wrong>,
     what: impl Fn() -> String,
@@ -50,18 +51,18 @@ fn or_say<'t, T>(
     }
 }
 
-/// A line.
+/// A parsed line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Statement<'t> {
     /// `</kind>`
     End(&'t str),
-    /// `<kind name>`, or `<kind name/>`, which is the whole block.
+    /// `<kind name>`, or the self-closing `<kind name/>`.
     Begin { kind: &'t str, name: &'t str, whole: bool },
-    /// `name value`; quotes and backslashes are still there.
+    /// `name value`, with quotes and backslashes not yet removed.
     Option { name: &'t str, value: &'t str },
 }
 
-/// Reads a line that has no blanks around it. An error says what would be right.
+/// Parses a trimmed line. An error says what was expected.
 pub(super) fn statement(line: &str) -> Result<Statement<'_>, String> {
     match alt((end, begin, option)).parse(line) {
         Ok((_, statement)) => Ok(statement),
@@ -105,7 +106,7 @@ fn blanks(text: &str) -> Parsed<'_, &str> {
     take_while(char::is_whitespace).parse(text)
 }
 
-/// Up to the `>` that ends the line. There may be others before it.
+/// Takes the text up to the `>` that ends the line. The text may contain other `>` characters.
 fn up_to_bracket(text: &str) -> Parsed<'_, &str> {
     fn bracket(text: &str) -> Parsed<'_, (char, &str)> {
         pair(char('>'), eof).parse(text)
@@ -113,21 +114,21 @@ fn up_to_bracket(text: &str) -> Parsed<'_, &str> {
     terminated(recognize(many0_count(preceded(not(bracket), anychar))), bracket).parse(text)
 }
 
-/// What an `include` names.
+/// The path of an `include` line.
 pub(super) fn included(line: &str) -> Option<&str> {
     let path: Parsed<'_, &str> =
         preceded((tag_no_case("include"), take_while1(char::is_whitespace)), rest).parse(line);
     path.ok().map(|(_, path)| unquote(path.trim_end()))
 }
 
-/// Up to the first `#` that has no backslash before it.
+/// The text before the first unescaped `#`.
 pub(super) fn without_comment(line: &str) -> &str {
     let letter = alt((preceded(char('\\'), char('#')), satisfy(|c| c != '#')));
     let text: Parsed<'_, &str> = recognize(many0_count(letter)).parse(line);
     text.map_or(line, |(_, text)| text)
 }
 
-/// Without the quotes around all of it, as a shell takes them away.
+/// Removes the quotes around the whole text, as a shell does.
 pub(super) fn unquote(text: &str) -> &str {
     all_consuming(alt((quoted('"'), quoted('\'')))).parse(text).map_or(text, |(_, inside)| inside)
 }
@@ -137,7 +138,7 @@ fn quoted<'t>(quote: char) -> impl Parser<&'t str, Output = &'t str, Error = Wro
     delimited(char(quote), recognize(many0_count(letter)), char(quote))
 }
 
-/// A backslash before `$`, `\`, `"` and `#` goes away.
+/// Removes the backslash before `$`, `\`, `"` and `#`.
 pub(super) fn unescape(text: &str) -> String {
     let letter = alt((preceded(char('\\'), one_of("$\\\"#")), anychar));
     let whole: Parsed<'_, String> = fold_many0(letter, String::new, |mut out: String, c| {
@@ -148,7 +149,7 @@ pub(super) fn unescape(text: &str) -> String {
     whole.map_or_else(|_| text.to_owned(), |(_, out)| out)
 }
 
-/// Up to a blank outside of quotes, and what follows the blanks.
+/// Splits at the first whitespace outside quotes into the first word and the rest.
 pub(super) fn first_word(text: &str) -> (&str, &str) {
     fn between<'t>(quote: char) -> impl Parser<&'t str, Output = &'t str, Error = Wrong> {
         delimited(char(quote), take_till(move |c: char| c == quote), char(quote))

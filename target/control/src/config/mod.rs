@@ -5,10 +5,15 @@
 //!                          each line by the rules of grammar ◀───────────────┘
 //! ```
 //!
-//! The syntax is Apache's as Config::General reads it for tgt-admin: `option value` or `option = value`, `<block name>`
-//! to `</block>`, `#` to the end of the line and `/* */` for comments (`\#` for a real one), a backslash at the end of a line
-//! continues it, `include` takes a file, a directory or a pattern. What tgt-admin does not know it ignores; here it is an
-//! error, and every error names file and line and says what would be right.
+//! The syntax is Apache's, as Config::General parses it for tgt-admin:
+//!
+//! - An option is `option value` or `option = value`. A block runs from `<block name>` to `</block>`.
+//! - Comments are `/* */`, or `#` to the end of the line (`\#` is a literal `#`).
+//! - A backslash at the end of a line continues the line.
+//! - `include` takes a file, a directory or a pattern.
+//!
+//! tgt-admin ignores what it does not know. Here that is an error, and every error names the file and line and says what was
+//! expected.
 
 mod glob;
 mod grammar;
@@ -25,12 +30,12 @@ use std::sync::Arc;
 pub use model::{ALLOW_IN_USE, Login, StoreConf, TargetConf, TargetsConf, Value};
 pub use source::{BYTES_MAX, Files};
 
-/// Where something stands.
+/// A location in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct At {
     /// The file.
     pub file: Arc<Path>,
-    /// Its line, from 1.
+    /// The line number, from 1.
     pub line: usize,
 }
 
@@ -40,13 +45,13 @@ impl fmt::Display for At {
     }
 }
 
-/// Something that is wrong in a configuration file.
+/// An error in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{at}: {message}")]
 pub struct ConfigError {
-    /// Where.
+    /// The location of the error.
     pub at: At,
-    /// What, and what would be right.
+    /// What is wrong, and what was expected.
     pub message: String,
 }
 
@@ -56,12 +61,12 @@ impl ConfigError {
     }
 }
 
-/// A configuration, and remarks that are no errors.
+/// A parsed configuration and its warnings.
 #[derive(Clone, Debug)]
 pub struct Loaded {
-    /// What the files say.
+    /// The parsed configuration.
     pub conf: TargetsConf,
-    /// Remarks, each with its place.
+    /// Warnings, each with its location.
     pub warnings: Vec<String>,
 }
 
