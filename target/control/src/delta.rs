@@ -1,4 +1,4 @@
-//! What one change did to what is saved: so much is written for it, and no more.
+//! The effect of one change on the saved state. Only this delta is written to disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use super::backend::{Account, Portal, Tid};
 use super::saved::Moment;
 use super::{Configured, Lun, SavedBindings, SavedState, SavedSystem, SavedTarget, Target};
 
-/// The difference between two saved states. An absent field is one that did not change.
+/// The difference between two saved states. An absent field is unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Delta {
@@ -35,7 +35,7 @@ impl Stored for Delta {
     const VERSION: u32 = 1;
 }
 
-/// A target that is new or changed: its units are those that are new or changed.
+/// A new or changed target. It lists only its new or changed LUNs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct TargetDelta {
@@ -45,7 +45,7 @@ struct TargetDelta {
 }
 
 impl Delta {
-    /// From one state to the next one. What both share is not looked at.
+    /// Computes the delta between two states, skipping the data that they share.
     pub(super) fn between(before: &Configured, after: &Configured) -> Delta {
         let (system, discovery) = (after.system.saved(), after.discovery.saved());
         let portals = after.saved_portals();
@@ -58,7 +58,7 @@ impl Delta {
             portals: (portals != before.saved_portals()).then_some(portals),
             ..Delta::default()
         };
-        // One that was made again under the same id is another one.
+        // A target that was recreated with the same ID is a different target.
         let stays = |old: &Target| after.targets.get(&old.tid).is_some_and(|t| t.created == old.created);
         delta.targets_gone = before.targets.values().filter(|t| !stays(t)).map(|t| t.tid).collect();
         let mut changed: Vec<_> = after
@@ -74,7 +74,7 @@ impl Delta {
         delta
     }
 
-    /// Brings `state` from before the change to after it.
+    /// Applies the change to `state`.
     pub fn apply(self, state: &mut SavedState) {
         if let Some(system) = self.system {
             state.system = system;
@@ -105,7 +105,7 @@ impl Delta {
 }
 
 fn accounts(before: &[Arc<Account>], after: &[Arc<Account>]) -> (Vec<String>, Vec<Account>) {
-    // New ones come to the front, and nothing else moves.
+    // New accounts are inserted at the front, and the others keep their order.
     let same = before.iter().rev().zip(after.iter().rev()).take_while(|(a, b)| Arc::ptr_eq(a, b)).count();
     let rest = |all: &[Arc<Account>]| all.len() - same;
     let gone = before.iter().take(rest(before)).map(|a| a.user.clone()).collect();

@@ -1,4 +1,4 @@
-//! A backend that does nothing and refuses nothing: what a plan is tried on before a daemon is asked.
+//! A dry-run backend that does nothing and accepts everything. Plans are tried on it before they are sent to a daemon.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -9,7 +9,7 @@ use super::backend::{
 };
 use super::error::Refusal;
 
-/// The backend.
+/// A backend that only records the LUNs that it is asked to open.
 #[derive(Debug, Default)]
 pub struct DryBackend {
     units: BTreeMap<LunHandle, LunSpec>,
@@ -69,7 +69,7 @@ impl Backend for DryBackend {
     fn drop_sessions(&mut self, _tid: Tid, _sid: Option<u64>) {}
 
     fn open_portal(&mut self, host: Option<&str>, port: u16, _tag: u16) -> Result<Vec<SocketAddr>, Refusal> {
-        // A name that only the daemon's resolver knows stands for some address.
+        // Only the daemon can resolve a host name, so use a placeholder address.
         let ip = host.and_then(|h| h.parse().ok()).unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         Ok(vec![SocketAddr::new(ip, port)])
     }

@@ -1,6 +1,6 @@
-//! tgt's error numbers, as they travel on the management socket, and their texts.
+//! tgt's error numbers on the management socket, and their messages.
 
-/// What went wrong, in tgt's words and numbers.
+/// A management error, with tgt's number and message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 #[repr(u32)]
 pub enum TgtError {
@@ -111,29 +111,29 @@ impl TgtError {
         self as u32
     }
 
-    /// The error of a number; None for 0 and for numbers that nobody defined.
+    /// Looks up an error by number. Returns `None` for 0 and for undefined numbers.
     pub fn from_code(code: u32) -> Option<Self> {
         ALL.into_iter().find(|e| e.code() == code)
     }
 }
 
-/// A request that was refused: tgt's error, and what to say beside it. A stock tgtadm prints the error alone.
+/// A refused request: tgt's error and an explanation. A stock tgtadm prints only the error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{error}{}{detail}", if detail.is_empty() { "" } else { ": " })]
 pub struct Refusal {
     /// tgt's error.
     pub error: TgtError,
-    /// What, where, and what would be right. May be empty.
+    /// What failed, where, and what was expected. May be empty.
     pub detail: String,
 }
 
 impl Refusal {
-    /// A refusal that says why.
+    /// Creates a refusal with an explanation.
     pub fn new(error: TgtError, detail: impl Into<String>) -> Self {
         Refusal { error, detail: detail.into() }
     }
 
-    /// "invalid request", and why.
+    /// Creates an "invalid request" refusal with an explanation.
     pub fn invalid(detail: impl Into<String>) -> Self {
         Refusal::new(TgtError::InvalidRequest, detail)
     }

@@ -1,4 +1,4 @@
-//! What `tgt-admin` has to know before it plans a change.
+//! The daemon state that `tgt-admin` needs to plan a change.
 
 use std::collections::BTreeMap;
 
@@ -10,23 +10,23 @@ use super::saved::Moment;
 use super::{Control, SavedState};
 use crate::mgmt::Response;
 
-/// See the module.
+/// The daemon's reply to an inspect request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inspected {
-    /// Rises with every change.
+    /// Increases with every change.
     pub revision: u64,
-    /// The daemon's process.
+    /// The daemon's process ID.
     pub pid: u32,
-    /// What is configured outlives the daemon.
+    /// Whether the configuration survives a restart of the daemon.
     pub persistent: bool,
-    /// Targets in use: how many sessions each one has.
+    /// The number of sessions of each target that is in use.
     pub sessions: BTreeMap<Tid, usize>,
-    /// The configuration, secrets as well. Where one target was asked for, the others are there without their units.
+    /// The configuration, including secrets. If one target was requested, the others are listed without their LUNs.
     pub state: SavedState,
 }
 
 impl Control {
-    /// `name` empty: everything.
+    /// Inspects the target `name`, or all targets if `name` is empty.
     pub(super) fn inspect(&self, name: &str, backend: &dyn Backend) -> Response {
         let state = self.conf.saved_with_units(Moment::Now, |t| name.is_empty() || t.name == name);
         let counts = backend.session_counts();

@@ -1,6 +1,6 @@
-//! The target's control plane, without threads, sockets and files: targets, logical units, accounts, access rules, portals and
-//! system parameters, with tgt's semantics, error numbers and texts; the management protocol ([`mgmt`]), targets.conf
-//! ([`config`]), the saved state and the table of fenced nodes ([`admission`]).
+//! The target's control plane, without threads, sockets or files. It manages targets, LUNs, accounts, access rules, portals and
+//! system parameters with tgt's semantics, error numbers and messages. It also contains the management protocol ([`mgmt`]), the
+//! targets.conf parser ([`config`]), the saved state, and the table of fenced nodes ([`admission`]).
 //!
 //! ```text
 //!   management socket ── Request ──▶ Control::apply ── open, update, close ──▶ Backend (the engine)
@@ -8,13 +8,18 @@
 //!          └────────── Response ◀────────┴──────────── Snapshot after a change ────┘
 //! ```
 //!
-//! [`Control`] is a plain struct owned by one thread; a request, or a batch of them, changes it as a whole or not at all
-//! ([`change`]). Invariants: what is refused changed nothing; the engine holds exactly the units that the state lists; every
-//! account that a target or the discovery binds is in the account list; the published snapshot is that of the last change.
-//! Targets and units are shared, not copied, between one state and the next: a change costs what it changes.
+//! [`Control`] is a plain struct owned by one thread. A request, or a batch of requests, changes it atomically ([`change`]).
+//! Invariants:
 //!
-//! Where tgt takes a request and does something else than was asked for, the request is refused here
-//! (docs/reference/compatibility.md lists these).
+//! - A refused request has changed nothing.
+//! - The engine holds exactly the LUNs that the state lists.
+//! - Every account that is bound to a target or to discovery is in the account list.
+//! - The published snapshot reflects the last change.
+//!
+//! Consecutive states share unchanged targets and LUNs, so the cost of a change is proportional to what it changes.
+//!
+//! If tgt would accept a request but do something other than what was asked, the request is refused here.
+//! docs/reference/compatibility.md lists these cases.
 
 mod accounts;
 pub mod acl;
@@ -73,25 +78,25 @@ pub use saved::{RestoreError, SavedAcl, SavedBindings, SavedLun, SavedState, Sav
 #[derive(Debug)]
 pub struct Control {
     instance: [u8; 16],
-    /// The daemon's process.
+    /// The daemon's process ID.
     pid: u32,
     conf: Configured,
-    /// What the change that is being made did so far.
+    /// The progress of the current change.
     work: Work,
-    /// Rises with every change. A plan that was made for an earlier one may be out of date.
+    /// Increases with every change. A plan made against an earlier revision may be stale.
     revision: u64,
-    /// What is configured outlives the daemon.
+    /// Whether the configuration survives a restart of the daemon.
     persistent: bool,
     /// Verbose logging is on.
     debug: bool,
-    /// Sessions that went on after the rules or accounts that had let them in: target and session id.
+    /// Sessions that outlived the rules or accounts that admitted them, as target ID and session ID.
     tolerated: BTreeSet<(Tid, u64)>,
-    /// What the engine has, by target id.
+    /// The targets as last published to the engine, sorted by target ID.
     published: Vec<(Arc<Target>, Arc<TargetSnapshot>)>,
     generation: u64,
 }
 
-/// Everything that requests change. A copy is cheap: targets and units are shared with it.
+/// All state that requests can change. Cloning is cheap, because targets and LUNs are shared.
 #[derive(Clone, Debug)]
 struct Configured {
     targets: BTreeMap<Tid, Arc<Target>>,
@@ -100,12 +105,12 @@ struct Configured {
     discovery: Bindings,
     /// Newest first, as tgt lists them.
     portals: Vec<Portal>,
-    /// What `lld stop` closed and `lld start` opens again.
+    /// The portals that `lld stop` closed and `lld start` reopens.
     stopped_portals: Vec<Portal>,
-    /// Saved portals whose address was not there at the start.
+    /// Saved portals whose address did not exist at startup.
     absent_portals: Vec<Portal>,
     system: System,
-    /// SCSI hosts bound to targets: a leftover of drivers that had hosts; iSCSI has none.
+    /// SCSI hosts bound to targets. This is a leftover from drivers that had hosts; iSCSI has none.
     hosts: Vec<(u32, Tid)>,
     created: u64,
 }
@@ -125,17 +130,17 @@ struct System {
 struct Target {
     tid: Tid,
     name: String,
-    /// Rises with every target made: the order in which `lld show` lists them.
+    /// The creation sequence number, which determines the order in `lld show`.
     created: u64,
-    /// The revision that changed it last.
+    /// The revision that last changed the target.
     changed: u64,
-    /// targets.conf has it, or had it: it goes when it is not there any more. What tgtadm made stays.
+    /// The target is or was in targets.conf, and is deleted once the file no longer lists it. Targets that tgtadm created stay.
     from_file: bool,
-    /// It is a service of the cluster.
+    /// Set if the target is a cluster service.
     served: Option<Arc<served::ServedTarget>>,
     ready: bool,
-    /// What `ready` is after a restart: a service that ends takes everything offline, the system first, and the next one
-    /// is to be as this one was.
+    /// The value of `ready` after a restart. Stopping the service takes the system and then all targets offline, but the next
+    /// start must restore the earlier state.
     ready_next: bool,
     params: TargetParams,
     bindings: Bindings,
@@ -148,23 +153,23 @@ struct Target {
 struct Lun {
     spec: LunSpec,
     handle: LunHandle,
-    /// The path could not be opened when the state was restored: the engine has a unit without a medium.
+    /// The path could not be opened when the state was restored, so the engine's LUN has no medium.
     missing: bool,
 }
 
-/// What a request led to.
+/// The result of a request.
 #[derive(Debug)]
 pub struct Outcome {
-    /// The answer.
+    /// The reply to send.
     pub response: Response,
-    /// The configuration is another one now.
+    /// Whether the configuration changed.
     pub changed: bool,
-    /// The daemon ends once the answer is out.
+    /// Whether the daemon must exit after sending the reply.
     pub shutdown: bool,
 }
 
 impl Control {
-    /// A daemon without targets. `instance` is what makes its serial numbers its own: the daemon keeps it for ever.
+    /// Creates a state without targets. `instance` makes the daemon's serial numbers unique, and the daemon keeps it permanently.
     pub fn new(instance: [u8; 16]) -> Self {
         Control {
             instance,
@@ -198,25 +203,24 @@ impl Control {
         }
     }
 
-    /// Says which process this is: tools tell its open files from those of others.
+    /// Sets the daemon's process ID, which tools use to tell its open files from those of other processes.
     pub fn runs_as(&mut self, pid: u32) {
         self.pid = pid;
     }
 
-    /// Says that a [`Keep`] will save every change for the next start, and after which revision this daemon begins: no
-    /// number of an earlier one may come again.
+    /// Sets whether a [`Keep`] persists every change, and the starting revision. Revisions of an earlier daemon must not be
+    /// reused.
     pub fn persists(&mut self, persistent: bool, revision: u64) {
         self.persistent = persistent;
         self.revision = revision;
     }
 
-    /// Carries out one request, and keeps nothing of it.
+    /// Applies one request without persisting it.
     pub fn apply(&mut self, request: &Request, backend: &mut dyn Backend) -> Outcome {
         self.apply_and_keep(request, backend, &mut |_| Ok(()))
     }
 
-    /// Carries out one request. What it changes is handed to `keep` before it takes effect, and is taken back where that
-    /// fails.
+    /// Applies one request. The change is passed to `keep` before it takes effect, and is rolled back if `keep` fails.
     pub fn apply_and_keep(
         &mut self,
         request: &Request,
@@ -262,8 +266,8 @@ impl Control {
         }
     }
 
-    /// Only `iscsi` exists; a stopped driver takes nothing but a start. Requests that name no driver go to the first
-    /// one, whatever its state, as with tgt.
+    /// Checks the request's driver. Only `iscsi` exists, and a stopped driver accepts only a start. As in tgt, a request that
+    /// names no driver goes to the first one, whatever its state.
     fn check_driver(&self, request: &Request, mode: Option<Mode>) -> Result<(), Refusal> {
         let named = !request.lld.is_empty();
         if named && request.lld != DRIVER {
@@ -294,7 +298,7 @@ impl Control {
         self.conf.targets.get(&tid).map(|t| &**t).ok_or_else(|| no_target(tid))
     }
 
-    /// The target, to be changed: its own copy, where a state before this change still has it.
+    /// Returns the target for modification, copying it first if an earlier state still shares it.
     fn target_mut(&mut self, tid: Tid) -> Result<&mut Target, Refusal> {
         let target = self.conf.targets.get_mut(&tid).ok_or_else(|| no_target(tid))?;
         served::check_own(target)?;
@@ -304,12 +308,12 @@ impl Control {
         Ok(target)
     }
 
-    /// Hands the state to the engine.
+    /// Publishes the state to the engine.
     pub fn publish(&mut self, backend: &mut dyn Backend) {
         self.publish_without(&[], backend);
     }
 
-    /// Hands the state to the engine, as if these targets were not there. What did not change is the same data as before.
+    /// Publishes the state without the `hidden` targets. Unchanged targets reuse their previous snapshot.
     fn publish_without(&mut self, hidden: &[Tid], backend: &mut dyn Backend) {
         self.generation += 1;
         let shown = self.conf.targets.values().filter(|t| !hidden.contains(&t.tid));
@@ -350,7 +354,7 @@ impl Control {
         }
     }
 
-    /// An initiator whose account is not there is not let in.
+    /// An initiator's own authentication requirements. If its account does not exist, its logins are refused.
     fn own_auth(&self, own: &reach::OwnAccount) -> (String, AuthSnapshot) {
         let incoming = vec![own.incoming.clone()];
         (
@@ -369,7 +373,7 @@ impl Control {
     }
 }
 
-/// The one driver.
+/// The only driver.
 const DRIVER: &str = "iscsi";
 
 fn no_target(tid: Tid) -> Refusal {

@@ -1,4 +1,4 @@
-//! Options and blocks to targets, with every value checked where it stands.
+//! Builds targets from options and blocks, and validates each value so that errors name its location.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -12,27 +12,27 @@ use crate::{
     check_lun_options, check_lun_parameter, check_target_name, check_target_parameter, target_parameters,
 };
 
-/// A value and where it stands.
+/// An option's value and its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
     /// The value.
     pub text: String,
-    /// Its place.
+    /// The location in the file.
     pub at: At,
 }
 
-/// An account.
+/// A CHAP account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Login {
     /// CHAP name.
     pub user: String,
     /// CHAP secret.
     pub password: String,
-    /// Its place.
+    /// The location in the file.
     pub at: At,
 }
 
-/// Everything that the files say.
+/// The contents of targets.conf and the files that it includes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TargetsConf {
     /// `ignore-errors yes`
@@ -45,57 +45,57 @@ pub struct TargetsConf {
     pub incoming_discovery: Vec<Login>,
     /// `outgoingdiscoveryuser`
     pub outgoing_discovery: Option<Login>,
-    /// `portal` (Plinth's): as `--params portal=` takes it.
+    /// `portal` (a Plinth extension), in the syntax of `--params portal=`.
     pub portals: Vec<Value>,
-    /// `account` (Plinth's): accounts that need not be bound.
+    /// `account` (a Plinth extension): accounts that need not be bound.
     pub accounts: Vec<Login>,
-    /// Targets by name: the order in which tgt-admin makes them.
+    /// The targets, sorted by name, which is the order in which tgt-admin creates them.
     pub targets: BTreeMap<String, TargetConf>,
-    /// Targets of which the files say something wrong. They are not in [`Self::targets`]; whatever runs of them stays as it is.
+    /// Targets whose configuration is invalid. They are not in [`Self::targets`], and are left unchanged if they are running.
     pub refused: BTreeMap<String, ConfigError>,
     /// `default-driver` was given.
     pub default_driver_given: bool,
 }
 
-/// A target.
+/// The configuration of one target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TargetConf {
-    /// Its name.
+    /// The target's name.
     pub name: String,
-    /// Where it begins.
+    /// The location of the target's block.
     pub at: At,
     /// `controller_tid`
     pub tid: Option<i32>,
-    /// Units in the order in which they are made, numbers resolved.
+    /// The LUNs in creation order, with their numbers assigned.
     pub stores: Vec<StoreConf>,
-    /// `initiator-address`; [`Self::closed`] where it is `none`.
+    /// `initiator-address`. The value `none` sets [`Self::closed`] instead.
     pub addresses: Vec<Value>,
     /// `initiator-name`
     pub names: Vec<Value>,
-    /// `initiator-address none` (Plinth's): no rule at all, nobody may log in.
+    /// `initiator-address none` (a Plinth extension): the target has no rules, so nobody may log in.
     pub closed: bool,
     /// `incominguser`
     pub incoming: Vec<Login>,
     /// `outgoinguser`
     pub outgoing: Option<Login>,
-    /// Parameters and state, by name, as `--name` and `--value` take them.
+    /// Parameters and state, in the form that `--name` and `--value` take.
     pub keys: BTreeMap<String, Value>,
 }
 
-/// A unit.
+/// The configuration of one LUN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreConf {
-    /// Backing file or device; empty: none. A relative path begins at the configuration file's directory.
+    /// The backing file or device, or empty for none. A relative path is resolved against the configuration file's directory.
     pub path: String,
-    /// Where it stands.
+    /// The location in the file.
     pub at: At,
-    /// `direct-store`: what is not said is asked of the device.
+    /// `direct-store`: unspecified values are read from the device.
     pub direct: bool,
-    /// Its number.
+    /// The logical unit number.
     pub lun: u64,
     /// `allow-in-use yes`
     pub allow_in_use: bool,
-    /// `create` (Plinth's): make the backing file, sparse and of this many bytes, where there is none.
+    /// `create` (a Plinth extension): if the backing file does not exist, create it as a sparse file of this many bytes.
     pub create: Option<u64>,
     /// `device-type`
     pub device_type: Option<Value>,
@@ -111,13 +111,13 @@ pub struct StoreConf {
     pub write_cache: Option<Value>,
     /// `mode_page`
     pub mode_pages: Vec<Value>,
-    /// Parameters as `--params` takes them, in the order in which they are set.
+    /// Parameters in the form that `--params` takes, in the order in which they are set.
     pub parameters: Vec<(&'static str, Value)>,
-    /// `params`: several at once, as given.
+    /// `params`: lists of parameters, as given.
     pub raw: Vec<Value>,
 }
 
-/// Options of a unit besides [`LUN_DIRECTIVES`]; they may also stand in a target, for all of its units.
+/// LUN options other than [`LUN_DIRECTIVES`]. They may also appear in a target, and then apply to all of its LUNs.
 pub(super) const LUN_OPTIONS: [&str; 11] = [
     "lun",
     "allow-in-use",
@@ -132,7 +132,7 @@ pub(super) const LUN_OPTIONS: [&str; 11] = [
     "params",
 ];
 
-/// Options outside of targets.
+/// Options that appear outside targets.
 pub(super) const GLOBAL_OPTIONS: [&str; 12] = [
     "default-driver",
     "ignore-errors",
@@ -148,7 +148,7 @@ pub(super) const GLOBAL_OPTIONS: [&str; 12] = [
     "include",
 ];
 
-/// Options of a target besides its parameters.
+/// Target options other than the target's parameters.
 pub(super) const TARGET_OPTIONS: [&str; 8] = [
     "driver",
     "initiator-address",
@@ -161,10 +161,10 @@ pub(super) const TARGET_OPTIONS: [&str; 8] = [
 ];
 
 const DRIVER: &str = "iscsi";
-/// The backing store's option that lets a device be opened that somebody else uses.
+/// The backing store option that allows opening a device that is already in use.
 pub const ALLOW_IN_USE: &str = "allow-in-use";
 
-/// The configuration, and remarks.
+/// Builds the configuration, and returns it with any warnings.
 pub(super) fn build(entries: &[Entry]) -> Result<(TargetsConf, Vec<String>), ConfigError> {
     let mut conf = TargetsConf::default();
     let mut blocks: BTreeMap<&str, Vec<&Block>> = BTreeMap::new();
@@ -185,7 +185,7 @@ pub(super) fn build(entries: &[Entry]) -> Result<(TargetsConf, Vec<String>), Con
             Entry::Option(setting) => global(&mut conf, &mut once, setting)?,
         }
     }
-    // tgt-admin sets the server before it switches iSNS on.
+    // tgt-admin sets the server before it enables iSNS.
     conf.isns.sort_by_key(|(name, _)| (name == "iSNS", name.clone()));
     find_passwords(&conf.accounts, conf.incoming_discovery.iter_mut().chain(&mut conf.outgoing_discovery))?;
     for (name, parts) in blocks {
@@ -202,8 +202,8 @@ pub(super) fn build(entries: &[Entry]) -> Result<(TargetsConf, Vec<String>), Con
     Ok((conf, remarks))
 }
 
-/// Options of targets and units that stand outside of any: tgt-admin passes over them. Not those that keep somebody out: who
-/// wrote such a one would take a target for closed that is open.
+/// Whether a target or LUN option is ignored outside a target, as in tgt-admin. Options that restrict access are not ignored,
+/// because the administrator would believe that an open target is protected.
 fn has_no_effect(name: &str) -> bool {
     let is_known = target_parameters().any(|n| n == name)
         || LUN_OPTIONS.contains(&name)
@@ -222,7 +222,7 @@ fn check_tid(conf: &TargetsConf, target: &TargetConf) -> Result<(), ConfigError>
     }
 }
 
-/// Options that may stand once.
+/// Detects repeats of options that may appear only once.
 #[derive(Default)]
 struct Once(BTreeMap<String, At>);
 
@@ -235,7 +235,7 @@ impl Once {
     }
 }
 
-/// Gives passwords to the users that stand alone.
+/// Fills in the passwords of users that were given without one.
 fn find_passwords<'a>(
     accounts: &[Login],
     logins: impl Iterator<Item = &'a mut Login>,
@@ -305,7 +305,7 @@ fn driver(name: &str, text: &str, at: &At) -> Result<(), ConfigError> {
     Err(ConfigError::new(at, format!("{name} {text}: the only driver is {DRIVER}")))
 }
 
-/// A unit before what stands for all units of the target is added to it.
+/// A LUN before the target-wide LUN options are merged into it.
 struct Draft<'a> {
     direct: bool,
     path: String,
@@ -407,7 +407,7 @@ fn target_option(conf: &mut TargetConf, once: &mut Once, setting: &Setting) -> R
     Ok(())
 }
 
-/// Names may have blanks in them, but no commas. tgt's own dump writes addresses here.
+/// Parses `initiator-name`. Names may contain spaces, but not commas. tgt's own dump also writes addresses here.
 fn initiator_names(conf: &mut TargetConf, value: &Value) -> Result<(), ConfigError> {
     let is_list = value.text.contains(',') || words(&value.text).all(|w| address(w).is_ok());
     let rules = match is_list {
@@ -439,7 +439,7 @@ fn there(name: &str, text: &str, at: &At) -> ConfigError {
     ConfigError::new(at, format!("{name} {text} is there twice"))
 }
 
-/// Options that stand for one unit or for all units of a target.
+/// The options for one LUN, or for all LUNs of a target.
 #[derive(Clone, Default)]
 struct UnitOptions {
     single: BTreeMap<&'static str, Value>,
@@ -448,7 +448,7 @@ struct UnitOptions {
 }
 
 impl UnitOptions {
-    /// False: it is none of these.
+    /// Validates and records `setting`. Returns false if it is not a LUN option.
     fn take(&mut self, setting: &Setting) -> Result<bool, ConfigError> {
         let known = LUN_OPTIONS.iter().chain(&*LUN_DIRECTIVES);
         let Some(name) = known.copied().find(|k| *k == setting.name) else { return Ok(false) };
@@ -497,7 +497,7 @@ impl UnitOptions {
         Ok(true)
     }
 
-    /// What stands here, and otherwise what stands for all.
+    /// Merges in the target-wide options. The LUN's own options take precedence.
     fn over(mut self, shared: &UnitOptions) -> Self {
         for (name, value) in &shared.single {
             self.single.entry(name).or_insert_with(|| value.clone());
@@ -508,8 +508,8 @@ impl UnitOptions {
     }
 }
 
-/// Units in tgt-admin's order (backing stores, then direct stores, each by path) with tgt-admin's numbers: its own, or
-/// the lowest that no unit has or is given.
+/// Builds the LUNs in tgt-admin's order (backing stores, then direct stores, each sorted by path). As in tgt-admin, a LUN without
+/// an explicit number gets the lowest unused one.
 fn stores(mut drafts: Vec<Draft<'_>>, shared: &UnitOptions) -> Result<Vec<StoreConf>, ConfigError> {
     drafts.sort_by(|a, b| (a.direct, &a.path).cmp(&(b.direct, &b.path)));
     for pair in drafts.windows(2) {
@@ -563,7 +563,7 @@ fn stores(mut drafts: Vec<Draft<'_>>, shared: &UnitOptions) -> Result<Vec<StoreC
     Ok(result)
 }
 
-/// No initiator sees two units under one number.
+/// Checks that no initiator sees two LUNs under the same number.
 fn check_mappings(stores: &[StoreConf]) -> Result<(), ConfigError> {
     let mapping = |s: &StoreConf| Mapping::parse(s.parameter("initiators").unwrap_or(OTHERS), s.lun);
     let mappings: Vec<Mapping> = stores.iter().map(|s| mapping(s).unwrap_or_default()).collect();
@@ -580,13 +580,13 @@ fn check_mappings(stores: &[StoreConf]) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Whether a store is a file or device of the machine: not null, not an image of Ceph, and nothing with a URI.
+/// Whether a backing store is a local file or device, rather than null, a Ceph image or a URI.
 fn is_file(path: &str, bs_type: Option<&Value>) -> bool {
     let is_other = bs_type.is_some_and(|v| v.text == "null" || v.text == "rbd");
     !is_other && (path.starts_with('/') || !(path.starts_with("rbd:") || path.contains("://")))
 }
 
-/// A relative path begins at the directory of the file that names it.
+/// Resolves a relative path against the directory of the file that names it.
 fn resolve(draft: &Draft<'_>, is_file: bool) -> Result<String, ConfigError> {
     if !is_file || draft.path.is_empty() || draft.path.starts_with('/') {
         return Ok(draft.path.clone());
@@ -628,12 +628,12 @@ fn store(draft: &Draft<'_>, lun: u64, mut options: UnitOptions) -> Result<StoreC
 }
 
 impl StoreConf {
-    /// Whether it is a file or device of this machine. Of others only the daemon can tell whether they are there.
+    /// Whether the backing store is a local file or device. For other kinds, only the daemon can tell whether they exist.
     pub fn is_file(&self) -> bool {
         !self.path.is_empty() && is_file(&self.path, self.bs_type.as_ref())
     }
 
-    /// The backing store's options. Where the device may be in use (said here, or `forced`), the daemon is told.
+    /// The backing store options. Adds `allow-in-use` if the configuration or `forced` allows it.
     pub fn backing_options(&self, forced: bool) -> Option<String> {
         let own = self.bsopts.as_ref().map(|v| v.text.clone());
         match (own, self.allow_in_use || forced) {
@@ -644,7 +644,7 @@ impl StoreConf {
         }
     }
 
-    /// The options of the request that makes the unit.
+    /// The options for the request that creates the LUN.
     pub fn options(&self, forced: bool) -> String {
         let path = (!self.path.is_empty()).then(|| format!("path={}", self.path));
         let option = |key: &str, v: &Option<Value>| v.as_ref().map(|v| format!("{key}={}", v.text));

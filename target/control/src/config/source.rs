@@ -1,4 +1,4 @@
-//! Files to lines: includes, comments, continued lines.
+//! Reads configuration files into lines, handling includes, comments and line continuations.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,19 +11,19 @@ use super::{At, ConfigError, glob};
 
 const INCLUDE_DEPTH_MAX: usize = 16;
 const FILES_MAX: usize = 4096;
-/// Bytes of all files together.
+/// Maximum total size of all files, in bytes.
 pub const BYTES_MAX: usize = 16 << 20;
 const LINES_MAX: usize = 1 << 20;
 
-/// Where configuration files come from.
+/// Access to the configuration files.
 pub trait Files {
-    /// The bytes of a file.
+    /// Reads a whole file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
-    /// Whether there is a directory.
+    /// Whether `path` is a directory.
     fn is_dir(&self, path: &Path) -> bool;
-    /// Names in a directory.
+    /// Lists the names in a directory.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// Where an absolute path of an include lies.
+    /// Maps the absolute path of an include to its actual location.
     fn absolute(&self, path: &Path) -> PathBuf {
         path.to_owned()
     }
@@ -36,7 +36,7 @@ pub(super) struct Line {
     pub text: String,
 }
 
-/// All lines of `path` and of what it includes, in their order, and remarks.
+/// Returns the lines of `path` and its includes in order, and any warnings.
 pub(super) fn read(path: &Path, files: &dyn Files) -> Result<(Vec<Line>, Vec<String>), ConfigError> {
     let mut reader =
         Reader { files, lines: Vec::new(), warnings: Vec::new(), seen: BTreeSet::new(), bytes: 0 };
@@ -133,8 +133,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// A file, the files of a directory in ASCII order, or what a pattern finds (which may be nothing). Relative paths
-    /// begin at the including file's directory.
+    /// Includes a file, the files of a directory in ASCII order, or the matches of a pattern (possibly none). A relative path is
+    /// resolved against the including file's directory.
     fn include(&mut self, what: &str, at: &At, depth: usize) -> Result<(), ConfigError> {
         let base = at.file.parent().unwrap_or(Path::new(""));
         let path = if Path::new(what).is_absolute() {
@@ -166,7 +166,7 @@ impl Reader<'_> {
     }
 }
 
-/// None: the line is inside a comment.
+/// Strips `/* */` comments. Returns `None` if the whole line is inside one.
 fn without_c_comment(
     raw: &str,
     number: usize,
@@ -199,7 +199,7 @@ fn without_c_comment(
     Ok(Some(raw.to_owned()))
 }
 
-/// Whether the next line belongs to this one, and this one without the backslash.
+/// Returns whether the line continues on the next one, and the line without its backslash.
 fn continued(line: &str) -> (bool, &str) {
     match line.strip_suffix('\\') {
         Some(rest) if !rest.ends_with('\\') => (true, rest),

@@ -1,17 +1,17 @@
-//! Bytes to text: files as editors of all systems save them.
+//! Decodes text files, in the encodings and line endings that editors on any system produce.
 
-/// What stands for bytes that are no text.
+/// Replaces bytes that are not valid UTF-8.
 const FOREIGN: char = char::REPLACEMENT_CHARACTER;
 
 /// A file's text.
 pub(super) struct Text {
     text: String,
-    /// Some bytes were no UTF-8. In a comment they do not matter.
+    /// Whether some bytes were not valid UTF-8. They are tolerated in comments.
     has_foreign: bool,
 }
 
 impl Text {
-    /// UTF-8, or UTF-16 with its mark in front; an error says how to save the file.
+    /// Decodes UTF-8, or UTF-16 with a byte order mark. An error says how to save the file.
     pub fn decode(bytes: &[u8]) -> Result<Text, String> {
         let utf16 = |order: fn([u8; 2]) -> u16| {
             let units = bytes.chunks_exact(2).skip(1).map(|b| order([b[0], b[1]]));
@@ -32,7 +32,7 @@ impl Text {
         Ok(Text { has_foreign: std::str::from_utf8(bytes).is_err() && text.contains(FOREIGN), text })
     }
 
-    /// Its lines; they end with LF, CR LF or CR.
+    /// The lines, which may end with LF, CR LF or CR.
     pub fn lines(&self) -> impl Iterator<Item = &str> {
         let end = |c| c == '\n' || c == '\r';
         let mut rest = Some(self.text.as_str()).filter(|t| !t.is_empty());
@@ -46,7 +46,7 @@ impl Text {
         })
     }
 
-    /// Whether a part of it has bytes that were no UTF-8.
+    /// Whether `part` of the text contained invalid UTF-8.
     pub fn is_foreign(&self, part: &str) -> bool {
         self.has_foreign && part.contains(FOREIGN)
     }

@@ -1,4 +1,4 @@
-//! Lines to options and blocks, one in another.
+//! Parses lines into a tree of options and nested blocks.
 
 use super::grammar::{Statement, statement, unescape, unquote};
 use super::source::Line;
@@ -18,12 +18,12 @@ pub(super) enum Entry {
 pub(super) struct Setting {
     pub name: String,
     pub value: String,
-    /// The value with its backslashes, for those that have quotes of their own inside.
+    /// The value with its backslashes, for options that parse quotes themselves.
     pub raw: String,
     pub at: At,
 }
 
-/// `<kind name>` and what is inside.
+/// A `<kind name>` block and its contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Block {
     pub kind: String,
@@ -32,7 +32,7 @@ pub(super) struct Block {
     pub entries: Vec<Entry>,
 }
 
-/// The entries of the top.
+/// Returns the top-level entries.
 pub(super) fn parse(lines: &[Line]) -> Result<Vec<Entry>, ConfigError> {
     let mut open: Vec<Block> = Vec::new();
     let mut top = Vec::new();
@@ -68,7 +68,7 @@ pub(super) fn parse(lines: &[Line]) -> Result<Vec<Entry>, ConfigError> {
     }
 }
 
-/// The innermost open block, which ends here.
+/// Closes and returns the innermost open block.
 fn end(open: &mut Vec<Block>, kind: &str, at: &At) -> Result<Block, ConfigError> {
     let block = open.pop();
     let block =

@@ -1,4 +1,4 @@
-//! Values as people write them, in the one form that the daemon takes.
+//! Normalizes the values that people write into the one form that the daemon accepts.
 
 use std::net::IpAddr;
 
@@ -7,10 +7,10 @@ use super::tree::Setting;
 use super::{At, ConfigError, Login, Value};
 use crate::parameters::{Kind, LunParameter};
 
-/// Options that are on or off beside the parameters of units, and the words for that.
+/// Boolean options other than LUN parameters, with their canonical words.
 const SWITCHES: [(&str, [&str; 2]); 2] = [("allow-in-use", ["yes", "no"]), ("write-cache", ["on", "off"])];
 
-/// Options that are a number of bytes beside the parameters of units.
+/// Byte size options other than LUN parameters.
 const SIZES: [&str; 5] = [
     "block-size",
     "MaxRecvDataSegmentLength",
@@ -19,7 +19,7 @@ const SIZES: [&str; 5] = [
     "MaxBurstLength",
 ];
 
-/// The words for on and off, where an option is that.
+/// The canonical words for on and off, if the option is boolean.
 fn switch_words(name: &str) -> Option<[&'static str; 2]> {
     match LunParameter::find(name).map(|p| p.kind) {
         Some(Kind::Flag) => Some(["1", "0"]),
@@ -31,7 +31,7 @@ fn is_size(name: &str) -> bool {
     SIZES.contains(&name) || LunParameter::find(name).is_some_and(|p| p.kind == Kind::Bytes)
 }
 
-/// The value of `setting`, if there is one.
+/// The normalized value of `setting`. An empty value is an error.
 pub(super) fn value(setting: &Setting) -> Result<Value, ConfigError> {
     let Setting { name, value, at, .. } = setting;
     if value.is_empty() {
@@ -49,13 +49,13 @@ pub(super) fn value(setting: &Setting) -> Result<Value, ConfigError> {
     Ok(Value { text, at: at.clone() })
 }
 
-/// A switch of its own words.
+/// Parses an option whose value is yes or no.
 pub(super) fn yes_no(setting: &Setting) -> Result<bool, ConfigError> {
     let wrong = || ConfigError::new(&setting.at, format!("{} is yes or no", setting.name));
     base::switch(&setting.value).ok_or_else(wrong)
 }
 
-/// Bytes; K, M, G and T are powers of 1024, also as KB or KiB.
+/// Parses a size in bytes. K, M, G and T are powers of 1024, and may also be written like KB or KiB.
 pub(super) fn size(text: &str) -> Option<u64> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let (_, unit) = text.split_at(digits.len());
@@ -71,8 +71,8 @@ pub(super) fn size(text: &str) -> Option<u64> {
     (bytes <= i64::MAX as u64).then_some(bytes)
 }
 
-/// `user password`. A user alone is one that an `account` has the password of; an `account` takes the whole rest of
-/// its line for the password. Quotes around either are the shell's, and no part of it.
+/// Parses `user password`. A user without a password refers to an `account`. For an `account`, the password is the whole rest of
+/// the line. Quotes around either value are removed, as in a shell.
 pub(super) fn login(setting: &Setting) -> Result<Login, ConfigError> {
     let Setting { name, raw, at, .. } = setting;
     let (user, rest) = first_word(raw);
@@ -88,7 +88,7 @@ pub(super) fn login(setting: &Setting) -> Result<Login, ConfigError> {
     Ok(Login { user, password, at: at.clone() })
 }
 
-/// The rules of an `initiator-address`, which may be a list: `ALL`, addresses and networks.
+/// Parses an `initiator-address` value: a list of `ALL`, addresses and networks.
 pub(super) fn addresses(value: &Value) -> Result<Vec<Value>, ConfigError> {
     let word = |text: &str| {
         let rule = address(text).map_err(|right| {
@@ -99,12 +99,12 @@ pub(super) fn addresses(value: &Value) -> Result<Vec<Value>, ConfigError> {
     words(&value.text).map(word).collect()
 }
 
-/// The words of a list.
+/// Splits a list at commas and whitespace.
 pub(super) fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| c == ',' || c.is_whitespace()).filter(|w| !w.is_empty())
 }
 
-/// One rule, or what would be right.
+/// Parses one address rule. An error says what was expected.
 pub(super) fn address(text: &str) -> Result<String, String> {
     const RIGHT: &str = "an address, a network as in 10.0.0.0/8, or ALL is right";
     if text.eq_ignore_ascii_case("ALL") {
@@ -129,20 +129,20 @@ pub(super) fn address(text: &str) -> Result<String, String> {
     Ok(format!("{host}/{bits}"))
 }
 
-/// The length of a network's prefix, from that or from an IPv4 netmask.
+/// Parses a network's prefix length, given as a number or as an IPv4 netmask.
 fn prefix(text: &str) -> Option<u32> {
     let Ok(mask) = text.parse::<std::net::Ipv4Addr>() else { return text.parse().ok() };
     let ones = mask.to_bits().leading_ones();
     (mask.to_bits().count_ones() == ones).then_some(ones)
 }
 
-/// The words of an on-or-off option for errors elsewhere.
+/// Normalizes a boolean option to `On` or `Off`.
 pub(super) fn on_off(setting: &Setting) -> Result<&'static str, ConfigError> {
     let wrong = || ConfigError::new(&setting.at, format!("{} is On or Off", setting.name));
     base::switch(&setting.value).map(|on| if on { "On" } else { "Off" }).ok_or_else(wrong)
 }
 
-/// `text` as a number, or an error that says what would be right.
+/// Parses `text` as a number. The error says that `right` was expected.
 pub(super) fn number<T: std::str::FromStr>(
     name: &str,
     text: &str,
