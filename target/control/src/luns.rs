@@ -1,4 +1,4 @@
-//! Logical units: made, deleted, updated.
+//! Creates, deletes and updates logical units.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use super::parameters::{LUN_PARAMETERS, LunParameter};
 use super::{Control, Lun, Target, identity, reach};
 use crate::mgmt::{Op, Request, Response, device_type};
 
-/// Pages that the administrator may set on one unit.
+/// Maximum number of mode pages that the administrator may set on one LUN.
 const MODE_PAGES_MAX: usize = 64;
 
 impl Control {
@@ -69,7 +69,7 @@ impl Control {
         if number == 0 {
             return Err(Refusal::invalid("LUN 0 is the controller; it goes with its target"));
         }
-        // A target that does not exist has no units: tgt says so too.
+        // Like tgt, report a missing target as a missing LUN.
         let no_lun = || Refusal::new(TgtError::NoLun, format!("target {tid} has no LUN {number}"));
         let target = self.conf.targets.get(&tid).ok_or_else(no_lun)?;
         let unit = target.luns.get(&number).ok_or_else(no_lun)?.handle;
@@ -88,7 +88,7 @@ impl Control {
         let name = target.name.clone();
         let lun = target.luns.get(&number).cloned();
         let lun = lun.ok_or_else(|| Refusal::new(TgtError::NoLun, format!("no LUN {number}")))?;
-        // First everything is read and checked, then it is done.
+        // Parse and validate all changes before applying any.
         let mut steps = Vec::new();
         let mut spec = lun.spec.clone();
         let mut missing = lun.missing;
@@ -130,27 +130,27 @@ impl Control {
 }
 
 impl Lun {
-    /// What it is at this moment: the medium may have been ejected, and a device be read-only.
+    /// The LUN's specification with its current state: the medium may have been ejected, or the device may be read-only.
     pub(super) fn now(&self, info: &LunInfo) -> LunSpec {
         LunSpec { online: info.online, readonly: info.readonly, ..self.spec.clone() }
     }
 }
 
-/// Whether a unit would be made with these options (`path=...,bstype=...`), as far as can be said without its device.
+/// Validates the options of a new LUN (`path=...,bstype=...`), as far as that is possible without its device.
 pub fn check_lun_options(options: &str) -> Result<(), Refusal> {
     parse_new(1, options).map(|_| ())
 }
 
-/// Whether a unit would take this parameter (`key=value`).
+/// Validates a LUN parameter (`key=value`).
 pub fn check_lun_parameter(word: &str) -> Result<(), Refusal> {
     let mut spec = LunSpec::new(1, DeviceType::Disk);
-    // Offline with a medium: neither path= nor online= contradicts that.
+    // Use an offline LUN with a medium, for which both path= and online= are valid.
     spec.path = Some(String::new());
     spec.online = false;
     check_change(&parse_change(word, &spec)?, &spec)
 }
 
-/// What a request could never have led to, but a state file may say.
+/// Rejects values that no request could have set, but that a state file may contain.
 pub(super) fn check_spec(spec: &LunSpec) -> Result<(), Refusal> {
     let controller = spec.device_type == DeviceType::Controller;
     let block = spec.block_size;
@@ -170,7 +170,7 @@ pub(super) fn check_spec(spec: &LunSpec) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// `path=...,bstype=...,bsopts=...,bsoflags=...,blocksize=...`
+/// Parses `path=...,bstype=...,bsopts=...,bsoflags=...,blocksize=...`.
 pub(super) fn parse_new(lun: u64, payload: &str) -> Result<LunSpec, Refusal> {
     let mut spec = LunSpec::new(lun, DeviceType::Disk);
     let mut flags = None;
@@ -240,7 +240,7 @@ fn parse_block_size(text: &str) -> Result<u32, Refusal> {
     })
 }
 
-/// The words of `targetOps k=v,k=v,`.
+/// Splits `targetOps k=v,k=v,` into its parameters.
 fn parameters(payload: &str) -> impl Iterator<Item = &str> {
     payload.strip_prefix("targetOps ").unwrap_or(payload).split(',').filter(|w| !w.is_empty())
 }

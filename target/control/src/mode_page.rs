@@ -1,4 +1,4 @@
-//! Mode pages that the administrator sets, and the write cache, which is a bit of one of them.
+//! Mode pages set by the administrator, and the write cache setting, which is a bit in the caching page.
 
 use std::fmt;
 
@@ -6,17 +6,17 @@ use super::backend::ModePage;
 use super::error::Refusal;
 use super::number::strtol;
 
-/// Bytes of a mode page.
+/// Maximum size of a mode page.
 const BYTES_MAX: usize = 1024;
 const PAGE_MAX: u8 = 0x3f;
 const CACHING_PAGE: u8 = 8;
-/// tgt's caching page: write cache on, multiplication factor off, no limits of prefetching.
+/// tgt's caching page: write cache on, multiplication factor off, no prefetch limits.
 const CACHING: [u8; 18] = [0x14, 0, 0xff, 0xff, 0, 0, 0xff, 0xff, 0xff, 0xff, 0x80, 0x14, 0, 0, 0, 0, 0, 0];
 /// Write cache enable, in the first byte of the caching page.
 const WCE: u8 = 0x04;
 
 impl ModePage {
-    /// Reads `page:subpage:length:byte:byte...`; bytes that are not given are 0.
+    /// Parses `page:subpage:length:byte:byte...`. Omitted bytes are 0.
     pub(super) fn parse(text: &str) -> Result<ModePage, Refusal> {
         let wrong = |why: &str| Refusal::invalid(format!("mode_page={text}: {why}"));
         let mut numbers = text.split(':').map(strtol);
@@ -38,17 +38,17 @@ impl ModePage {
         Ok(ModePage { page, subpage, data })
     }
 
-    /// Whether [`Self::parse`] could have given it.
+    /// Whether the page is within the limits that [`Self::parse`] enforces.
     pub(super) fn fits(&self) -> bool {
         self.page <= PAGE_MAX && self.data.len() <= BYTES_MAX
     }
 
-    /// Page and subpage: what a later page of the same code replaces.
+    /// The page and subpage codes. A later page with the same codes replaces this one.
     pub fn code(&self) -> (u8, u8) {
         (self.page, self.subpage)
     }
 
-    /// The caching page with the write cache `on` or off, and otherwise as it is among `given`.
+    /// The caching page from `given`, or the default one, with the write cache set according to `on`.
     pub(super) fn write_cache(on: &str, given: &[ModePage]) -> Result<ModePage, Refusal> {
         let on = base::switch(on).ok_or_else(|| Refusal::invalid("write-cache is on or off"))?;
         let mut page =
@@ -59,19 +59,19 @@ impl ModePage {
         Ok(page)
     }
 
-    /// The caching page that a unit has where none is given.
+    /// The default caching page.
     fn caching() -> ModePage {
         ModePage { page: CACHING_PAGE, subpage: 0, data: CACHING.to_vec() }
     }
 
-    /// What takes this page back where `given` was there before it. None: nothing does but a new unit.
+    /// The page that undoes this one, if the pages were `given` before. `None` if only recreating the LUN can undo it.
     pub fn before(&self, given: &[ModePage]) -> Option<ModePage> {
         let old = given.iter().find(|p| p.code() == self.code()).cloned();
         old.or_else(|| Some(Self::caching()).filter(|page| page.code() == self.code()))
     }
 }
 
-/// As [`ModePage::parse`] reads it.
+/// Formats the page in the syntax of [`ModePage::parse`].
 impl fmt::Display for ModePage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}:{}", self.page, self.subpage, self.data.len())?;

@@ -1,6 +1,7 @@
-//! Numbers as the C library reads them: tgt takes what strtol and atoi take, and scripts rely on it.
+//! Parses numbers as the C library does. tgt accepts whatever strtol and atoi accept, and scripts rely on that.
 
-/// What `strtol(text, NULL, 0)` gives: blanks, a sign, 0x for hexadecimal, 0 for octal, up to the first other character.
+/// Emulates `strtol(text, NULL, 0)`: whitespace, a sign, 0x for hexadecimal or 0 for octal, and digits up to the first other
+/// character.
 pub fn strtol(text: &str) -> i64 {
     let text = text.trim_start_matches([' ', '\t', '\n', '\x0b', '\x0c', '\r']);
     let (negative, digits) = match text.as_bytes().first() {
@@ -13,7 +14,7 @@ pub fn strtol(text: &str) -> i64 {
     if negative { -value } else { value }
 }
 
-/// What `atoi(text)` gives: decimal only.
+/// Emulates `atoi(text)`, which is decimal only.
 pub fn atoi(text: &str) -> i32 {
     let text = text.trim_start_matches([' ', '\t', '\n', '\x0b', '\x0c', '\r']);
     let (negative, digits) = match text.as_bytes().first() {
@@ -26,7 +27,7 @@ pub fn atoi(text: &str) -> i32 {
     i32::try_from(value).unwrap_or(if negative { i32::MIN } else { i32::MAX })
 }
 
-/// The radix that base 0 means, and the digits after its prefix. A bare `0x` is a zero.
+/// Detects the radix as C does for base 0, and returns it with the digits after the prefix. A bare `0x` is zero.
 pub fn radix(digits: &str) -> (u32, &str) {
     match digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X")) {
         Some(hex) if hex.starts_with(|c: char| c.is_ascii_hexdigit()) => (16, hex),
@@ -35,7 +36,7 @@ pub fn radix(digits: &str) -> (u32, &str) {
     }
 }
 
-/// The leading digits as a number; None where it overflows.
+/// Parses the leading digits. Returns `None` on overflow.
 pub fn accumulate(digits: &str, radix: u32) -> Option<u64> {
     digits
         .chars()

@@ -1,8 +1,8 @@
-//! The parameters of a logical unit: one table of names, values and places. tgtadm's `--params`, what it shows and its help, the
-//! directives of targets.conf, changes and their undoing, what tgt-admin compares and dumps, and the check of a saved state follow
-//! from it.
+//! The table of LUN parameters, with their names, value types and fields. Everything else is derived from it: tgtadm's
+//! `--params`, output and help, the directives of targets.conf, changes and their rollback, tgt-admin's comparison and dump, and
+//! the validation of saved state.
 //!
-//! A new one is a field of [`LunSpec`], a line of the table, and what the engine does with it.
+//! To add a parameter, add a field to [`LunSpec`] and a row to the table, and apply it in the engine.
 
 use std::sync::LazyLock;
 
@@ -12,55 +12,55 @@ use super::backend::{LunSpec, ModePage};
 use super::error::Refusal;
 use super::number::atoi;
 
-/// How the value of a parameter is written, and what it may be.
+/// The syntax and valid range of a parameter's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// 1 or 0, yes or no.
     Flag,
-    /// A number from 0 to this one.
+    /// A number from 0 to this maximum.
     Number(u32),
-    /// A number without a limit of its own.
+    /// A number without an upper limit.
     Rate,
-    /// Bytes of each second; targets.conf takes units.
+    /// Bytes per second. targets.conf accepts units.
     Bytes,
-    /// Text of which so many bytes count.
+    /// Text that is truncated to this many bytes.
     Text(usize),
-    /// Text of at most so many bytes.
+    /// Text that must not exceed this many bytes.
     Name(usize),
 }
 
-/// Whose parameter it is, and where it is shown.
+/// Whether a parameter comes from tgt or Plinth, and where it is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// tgt's. `--op show` has it below this title, as text and as JSON; without one, nowhere.
+    /// A tgt parameter. `--op show` prints it with this title, and includes it in JSON. Without a title, it is not shown at all.
     Tgt(Option<&'static str>),
-    /// One that a stock tgtd refuses.
+    /// A Plinth extension, which a stock tgtd refuses.
     Plinth {
-        /// `--op show` has it below this title, after tgt's lines; without one, in JSON alone.
+        /// `--op show` prints the parameter with this title, after tgt's lines. Without a title, it appears only in JSON.
         title: Option<&'static str>,
-        /// What it does, for tgtadm's help.
+        /// The description in tgtadm's help.
         help: &'static str,
     },
 }
 
-/// One parameter.
+/// One LUN parameter.
 #[derive(Clone, Debug)]
 pub struct LunParameter {
-    /// As tgtadm and targets.conf call it.
+    /// The name in tgtadm and targets.conf.
     pub name: &'static str,
-    /// What its value is.
+    /// The type of the value.
     pub kind: Kind,
-    /// Whose it is.
+    /// Whether the parameter comes from tgt or Plinth.
     pub origin: Origin,
-    /// Its change to a value of this text.
+    /// Parses a value into a change.
     read: fn(&Kind, &str, &str) -> Result<LunChange, Refusal>,
-    /// What a unit has; none: it was not given.
+    /// Reads a LUN's value. `None` if it was not set.
     value: fn(&LunSpec) -> Option<Json>,
 }
 
-/// A value of one type.
+/// A type that a parameter's value can have.
 trait Value: Clone + Into<Json> {
-    /// `word` is the parameter with its value, for errors.
+    /// Parses `value`. `word` is the whole `name=value` text, for error messages.
     fn read(kind: &Kind, word: &str, value: &str) -> Result<Self, Refusal>;
 }
 
@@ -115,9 +115,9 @@ fn cut(text: &str, max: usize) -> String {
     text.get(..end).unwrap_or_default().to_owned()
 }
 
-/// Where a value stands in a unit's specification.
+/// A field of a LUN's specification that holds a parameter's value.
 trait Place<T> {
-    /// None: it was not given.
+    /// `None` if the value was not set.
     fn value(&self) -> Option<T>;
 
     fn put(&mut self, value: T);
@@ -145,17 +145,18 @@ impl<T: Value> Place<T> for Option<T> {
 
 macro_rules! parameters {
     ($($(#[$about:meta])* $change:ident($type:ty) $name:literal $kind:expr, $($field:ident).+, $origin:expr;)*) => {
-        /// One change of a unit, as `--mode logicalunit --op update` names it.
+        /// One change to a LUN, as `--mode logicalunit --op update` requests it.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub enum LunChange {
             $($(#[$about])* $change($type),)*
             /// A mode page.
             ModePage(ModePage),
-            /// Another medium. Only while the unit is offline or has none; puts it online.
+            /// A new backing store. Allowed only while the LUN is offline or has none. Brings the LUN online.
             Path(String),
         }
 
-        /// All of them but `path`, `mode_page` and `write-cache`, in the order in which a running unit gets them: it goes online last.
+        /// All parameters except `path`, `mode_page` and `write-cache`, in the order in which they are applied to a running LUN.
+        /// `online` comes last.
         pub static LUN_PARAMETERS: &[LunParameter] = &[$(LunParameter {
             name: $name,
             kind: $kind,
@@ -165,7 +166,7 @@ macro_rules! parameters {
         },)*];
 
         impl LunChange {
-            /// Puts the value where it belongs.
+            /// Stores the new value in `spec`.
             fn put(&self, spec: &mut LunSpec) {
                 match self {
                     $(Self::$change(value) => Place::<$type>::put(&mut spec.$($field).+, value.clone()),)*
@@ -180,7 +181,7 @@ macro_rules! parameters {
                 }
             }
 
-            /// What takes this change back, in order.
+            /// The changes that undo this one, in order.
             pub(super) fn inverse(&self, before: &LunSpec) -> Vec<LunChange> {
                 match self {
                     $(Self::$change(_) => {
@@ -236,19 +237,19 @@ parameters! {
     RotationRate(u16) "rotation_rate" Kind::Number(0xffff), rotation_rate, Tgt(None);
     /// NAA designator.
     Naa(String) "naa" Kind::Name(32), naa, Origin::Plinth { title: None, help: "its NAA id, in hexadecimal digits" };
-    /// Who sees it, and how.
+    /// The initiators that see the LUN, and how they see it.
     Initiators(String) "initiators" Kind::Name(crate::reach::VALUE_BYTES_MAX), initiators,
         Origin::Plinth { title: None, help: "who sees it: NAME[/LUN][/ro] ..." };
-    /// IOPS limit; 0: none.
+    /// IOPS limit, or 0 for none.
     IopsLimit(u64) "iops_limit" Kind::Rate, limits.iops, LIMIT;
-    /// Bandwidth limit, bytes per second; 0: none.
+    /// Bandwidth limit in bytes per second, or 0 for none.
     BpsLimit(u64) "bps_limit" Kind::Bytes, limits.bytes_per_second, LIMIT;
-    /// Medium present. The engine refuses `false` with [`TgtError::PreventRemoval`](super::error::TgtError::PreventRemoval) while an
-    /// initiator prevents it.
+    /// Medium present. While an initiator prevents removal, the engine refuses `false` with
+    /// [`TgtError::PreventRemoval`](super::error::TgtError::PreventRemoval).
     Online(bool) "online" Kind::Flag, online, Tgt(Some("Online"));
 }
 
-/// tgt-admin's directives in the order in which it sets them. Those that it does not have follow in the table's order.
+/// tgt-admin's directives, in the order in which it sets them. Other directives follow in table order.
 const TGT_ADMIN: [&str; 14] = [
     "scsi_id",
     "sense_format",
@@ -275,22 +276,22 @@ fn directives(parameters: &[LunParameter]) -> Vec<&'static str> {
 }
 
 impl LunParameter {
-    /// The parameter of that name.
+    /// Looks up a parameter by name.
     pub fn find(name: &str) -> Option<&'static LunParameter> {
         LUN_PARAMETERS.iter().find(|p| p.name == name)
     }
 
-    /// The change that `word` (`name=value`) asks for.
+    /// Parses `word` (`name=value`) into a change.
     pub(super) fn change(&self, word: &str, value: &str) -> Result<LunChange, Refusal> {
         (self.read)(&self.kind, word, value)
     }
 
-    /// What `spec` has; none where nothing was given and the device decides.
+    /// The value in `spec`. `None` if it was not set and the device determines it.
     pub(super) fn value(&self, spec: &LunSpec) -> Option<Json> {
         (self.value)(spec)
     }
 
-    /// The same, as [`Self::change`] takes it.
+    /// The value as text, in the form that [`Self::change`] accepts.
     pub fn text(&self, spec: &LunSpec) -> Option<String> {
         self.value(spec).map(|value| match value {
             Json::Bool(on) => u8::from(on).to_string(),
@@ -299,24 +300,24 @@ impl LunParameter {
         })
     }
 
-    /// What stands before its value in `--op show`.
+    /// The parameter's label in `--op show`.
     pub fn title(&self) -> Option<&'static str> {
         match self.origin {
             Origin::Tgt(title) | Origin::Plinth { title, .. } => title,
         }
     }
 
-    /// Whether a stock daemon tells it.
+    /// Whether a stock tgtd reports the parameter.
     pub fn is_told_by_tgt(&self) -> bool {
         matches!(self.origin, Origin::Tgt(Some(_)))
     }
 
-    /// Puts a value into `spec`, which stays as it is where the parameter has no such value.
+    /// Stores a value in `spec`. If the value is invalid, `spec` is unchanged.
     pub fn put(&self, spec: &mut LunSpec, value: &str) -> Result<(), Refusal> {
         self.change(&format!("{}={value}", self.name), value).map(|change| change.apply(spec))
     }
 
-    /// Whether `spec` could have come to its value by a request.
+    /// Whether the value in `spec` is one that a request could have set.
     pub(super) fn fits(&self, spec: &LunSpec) -> bool {
         let Some(text) = self.text(spec) else { return true };
         match self.kind {
@@ -328,7 +329,7 @@ impl LunParameter {
 }
 
 impl LunChange {
-    /// Makes the change.
+    /// Applies the change to `spec`.
     pub(super) fn apply(&self, spec: &mut LunSpec) {
         self.put(spec);
         match self {

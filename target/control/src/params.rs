@@ -1,11 +1,10 @@
-//! The iSCSI keys of a target that tgtadm can set, with tgt's defaults, limits and way to print them, and the NOP
-//! settings.
+//! The iSCSI keys of a target that tgtadm can set, with tgt's defaults, limits and output format, and the NOP settings.
 
 use super::backend::Portal;
 use super::number::strtol;
 use super::reach::{self, OwnAccount};
 
-/// Kinds of keys: how a value is read and printed.
+/// How a key's value is parsed and printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     /// A number between the limits.
@@ -16,7 +15,7 @@ enum Kind {
     Bool,
     /// A list of None and CRC32C.
     Digest,
-    /// Marker intervals: RFC 7143 took markers away; tgt prints Reject.
+    /// Marker intervals. RFC 7143 removed markers, and tgt prints Reject.
     Marker,
 }
 
@@ -38,7 +37,7 @@ struct Definition {
 
 macro_rules! keys {
     ($($key:ident $kind:ident $default:tt, $min:tt to $max:expr;)*) => {
-        /// A key, named as RFC 7143 and tgt name it.
+        /// An iSCSI key, named as in RFC 7143 and tgt.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[allow(missing_docs)]
         pub enum Key { $($key,)* }
@@ -56,7 +55,7 @@ macro_rules! keys {
     };
 }
 
-// The order is tgt's, which is that of `--op show --tid`.
+// In tgt's order, as `--op show --tid` prints them.
 keys! {
     MaxRecvDataSegmentLength Range 8192, 512 to SEGMENT_MAX;
     HeaderDigest Digest DIGEST_NONE, 0 to 0;
@@ -94,10 +93,10 @@ pub(super) fn names() -> impl Iterator<Item = &'static str> {
 pub struct TargetParams {
     values: [u32; KEYS],
     given: u32,
-    /// As it was given, and what that says.
+    /// The original text and its parsed form.
     portals: (String, Vec<Portal>),
     accounts: (String, Vec<OwnAccount>),
-    /// Seconds between the target's NOP-Ins; 0: none.
+    /// Seconds between the target's NOP-Ins. 0 disables them.
     pub nop_interval: i32,
     /// Unanswered NOP-Ins after which a connection is dropped.
     pub nop_count: i32,
@@ -111,28 +110,27 @@ impl TargetParams {
         TargetParams { values, given: 0, portals, accounts, nop_interval, nop_count }
     }
 
-    /// Where the target is reached; none: wherever the daemon listens.
+    /// The target's own portals. If there are none, it is reachable wherever the daemon listens.
     pub fn portals(&self) -> &[Portal] {
         &self.portals.1
     }
 
-    /// Initiators that log in by an account of their own.
+    /// The initiators that must log in with their own account.
     pub fn own_accounts(&self) -> &[OwnAccount] {
         &self.accounts.1
     }
 
-    /// The value of `key`: bits for a digest, 0 or 1 for Yes and No.
+    /// The value of `key`: a bit set for a digest, and 1 or 0 for Yes or No.
     pub fn get(&self, key: Key) -> u32 {
         self.values.get(key as usize).copied().unwrap_or_default()
     }
 
-    /// Whether the administrator gave `key`. What was not given is printed as tgt's default, and is the engine's to
-    /// choose.
+    /// Whether the administrator set `key`. An unset key is printed with tgt's default, but the engine chooses its actual value.
     pub fn is_given(&self, key: Key) -> bool {
         self.given & (1 << key as usize) != 0
     }
 
-    /// Sets the key called `name` (in any case). False where there is none or the value is none of its values.
+    /// Sets the key called `name`, ignoring case. Returns false if the key is unknown or the value is invalid.
     pub fn set(&mut self, name: &str, value: &str) -> bool {
         match name {
             reach::PORTALS => {
@@ -158,12 +156,12 @@ impl TargetParams {
         DEFINITIONS.iter().map(|d| (d.name, d.print(self.get(d.key))))
     }
 
-    /// The keys that were given, and their values as [`Self::get`] has them.
+    /// The keys that were set, with their values as [`Self::get`] returns them.
     pub fn given_values(&self) -> impl Iterator<Item = (Key, u32)> + '_ {
         DEFINITIONS.iter().filter(|d| self.is_given(d.key)).map(|d| (d.key, self.get(d.key)))
     }
 
-    /// The keys that were given, and their values as [`Self::set`] takes them.
+    /// The keys that were set, with their values as [`Self::set`] accepts them.
     pub fn given(&self) -> impl Iterator<Item = (&'static str, String)> + '_ {
         let portals = (!self.portals().is_empty()).then(|| (reach::PORTALS, self.portals.0.clone()));
         let accounts = (!self.own_accounts().is_empty()).then(|| (reach::ACCOUNTS, self.accounts.0.clone()));

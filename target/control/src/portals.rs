@@ -1,20 +1,20 @@
-//! Portals, and the text that names them on tgtd's command line and in requests.
+//! Portals, and their syntax on tgtd's command line and in requests.
 
 use super::Control;
 use super::backend::{Backend, Portal};
 use super::error::{Refusal, TgtError};
 use crate::mgmt::{Op, Request, Response};
 
-/// The port of iSCSI.
+/// The default iSCSI port.
 pub const PORT_DEFAULT: u16 = 3260;
 const PORTALS_MAX: usize = 256;
 
-/// The portal group of a portal that names none.
+/// The default portal group tag.
 const TAG_DEFAULT: u16 = 1;
-/// The bits above tell the nodes of a cluster apart in the numbers of ports.
+/// The higher bits of a port number identify the cluster node.
 pub(super) const TAG_MAX: u16 = 4095;
 
-/// One word of `portal=host:port[,tag],nop_interval=5,...`.
+/// One item of `portal=host:port[,tag],nop_interval=5,...`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Word {
     Portal { host: String, port: u16, tag: u16 },
@@ -38,12 +38,12 @@ impl Control {
         Ok(String::new())
     }
 
-    /// What `tgtd --iscsi TEXT` says: `portal=host:port`, `nop_interval=N`, `nop_count=N`, by commas.
+    /// Applies `tgtd --iscsi TEXT`: a comma-separated list of `portal=host:port`, `nop_interval=N` and `nop_count=N`.
     pub fn start_driver_options(&mut self, text: &str, backend: &mut dyn Backend) -> Result<(), Refusal> {
         self.change(backend, &mut |_| Ok(()), |control, backend| control.apply_portal_text(text, backend))
     }
 
-    /// Where there is no portal yet, opens the iSCSI port on every address. Publishes.
+    /// Opens the iSCSI port on all addresses if there is no portal yet, and publishes the state.
     pub fn start_default_portal(&mut self, backend: &mut dyn Backend) -> Result<(), Refusal> {
         self.change(backend, &mut |_| Ok(()), |control, backend| match control.conf.portals.is_empty() {
             true => control.open_portal(None, PORT_DEFAULT, TAG_DEFAULT, backend),

@@ -1,6 +1,6 @@
-//! What differs between the initiators of one target: where they reach it, as whom they log in, and which units they see.
+//! Per-initiator settings of a target: the portals that initiators use, the accounts they log in with, and the LUNs they see.
 //!
-//! Each is one value of words with blanks between them, so that it is set, saved and dumped like any other parameter.
+//! Each setting is a single space-separated value, so that it is set, saved and dumped like any other parameter.
 
 use std::net::SocketAddr;
 
@@ -10,17 +10,17 @@ use base::text::same_name;
 use super::backend::Portal;
 use super::served::covers;
 
-/// The target's parameter that names its portals.
+/// The target parameter that lists its portals.
 pub const PORTALS: &str = "Portals";
-/// The one that ties initiators to accounts.
+/// The target parameter that assigns accounts to initiators.
 pub const ACCOUNTS: &str = "InitiatorAccounts";
-/// The value of either that restricts nothing.
+/// The value of either parameter that imposes no restriction.
 pub const ANY: &str = "ALL";
-/// Bytes of a value: it has to fit into a request.
+/// Maximum length of a value, so that it fits into a request.
 pub const VALUE_BYTES_MAX: usize = 7000;
-/// Among the initiators of a unit: all that are not named.
+/// In a LUN's initiator list, stands for all initiators that are not named.
 pub const OTHERS: &str = "*";
-/// The initiators of a unit that nobody sees.
+/// The initiator list of a LUN that nobody sees.
 pub const NOBODY: &str = "none";
 
 /// `ADDRESS:PORT[/GROUP] ...`
@@ -33,19 +33,19 @@ pub(super) fn portals(text: &str) -> Option<Vec<Portal>> {
     list(text, portal)
 }
 
-/// The portal group of `portals` to which a connection to `local` has come.
+/// The tag of the portal in `portals` that accepts connections to `local`.
 pub fn group_at(portals: &[Portal], local: SocketAddr) -> Option<u16> {
     portals.iter().find(|portal| covers(portal.address, local)).map(|portal| portal.tag)
 }
 
-/// An initiator that has an account of its own.
+/// An initiator with its own account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OwnAccount {
-    /// Its name.
+    /// The initiator's name.
     pub initiator: String,
-    /// The only user that it may log in as.
+    /// The only user that the initiator may log in as.
     pub incoming: String,
-    /// As whom the target proves itself to it.
+    /// The user that the target authenticates as to this initiator.
     pub outgoing: Option<String>,
 }
 
@@ -71,21 +71,21 @@ fn list<T>(text: &str, read: impl Fn(&str) -> Option<T>) -> Option<Vec<T>> {
     }
 }
 
-/// How an initiator sees a unit.
+/// How an initiator sees a LUN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sight {
-    /// Under this number.
+    /// The number under which the initiator sees the LUN.
     pub lun: u64,
-    /// It may not write to it.
+    /// Whether the initiator is denied writes.
     pub read_only: bool,
 }
 
-/// Who sees a unit, and how.
+/// A LUN mapping: the initiators that see a LUN, and how they see it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mapping(Vec<(String, Option<Sight>)>);
 
 impl Mapping {
-    /// `INITIATOR[/LUN][/ro] ...`, or `INITIATOR/none`, of the unit with that `number`.
+    /// Parses a list of `INITIATOR[/LUN][/ro]` or `INITIATOR/none` entries for the LUN `number`.
     pub fn parse(text: &str, number: u64) -> Result<Mapping, String> {
         let mut all: Vec<(String, Option<Sight>)> = Vec::new();
         for word in text.split_whitespace().filter(|_| text.trim() != NOBODY) {
@@ -104,19 +104,19 @@ impl Mapping {
         Ok(Mapping(all))
     }
 
-    /// None: not at all.
+    /// How `initiator` sees the LUN. `None` if it is hidden.
     pub fn sight(&self, initiator: &str) -> Option<Sight> {
         let of = |wanted: &str| self.0.iter().find(|(name, _)| same_name(name, wanted));
         of(initiator).or_else(|| of(OTHERS)).and_then(|(_, sight)| *sight)
     }
 
-    /// Those that it names.
+    /// The initiators that the mapping names.
     pub fn initiators(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(|(name, _)| name.as_str())
     }
 }
 
-/// The bytes of an NAA designator of 16 or 32 hexadecimal digits (SPC-4 7.8.6.6); zeroes follow a short one.
+/// Parses an NAA designator of 16 or 32 hexadecimal digits (SPC-4 7.8.6.6). A short one is padded with trailing zeroes.
 pub fn naa(text: &str) -> Option<[u8; 16]> {
     let shift = match (text.len(), text.bytes().next()?) {
         (32, b'6') => 0,

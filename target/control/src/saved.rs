@@ -1,4 +1,4 @@
-//! The configuration as data: what `--persist` writes, what `tgt-admin` reads, what a restart begins with.
+//! The serialized configuration, which `--persist` writes, `tgt-admin` reads, and a restart restores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use super::change::Work;
 use super::error::{Refusal, TgtError};
 use super::{Bindings, Configured, Control, Lun, System, Target, Tid, identity, luns, targets};
 
-/// The shape that [`SavedState::to_json`] writes: tools of the first release know no other.
+/// The format version that [`SavedState::to_json`] writes, because the tools of the first release know no other.
 const FIRST_VERSION: u32 = 1;
 
-/// Everything that was configured, with secrets.
+/// The whole configuration, including secrets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SavedState {
@@ -35,7 +35,7 @@ pub struct SavedState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SavedSystem {
-    /// State is ready.
+    /// Whether the system state is `ready`.
     pub online: bool,
     /// iSNSServerIP
     pub isns_server: String,
@@ -45,7 +45,7 @@ pub struct SavedSystem {
     pub isns_access_control: bool,
 }
 
-/// Who is bound, by user name.
+/// Account bindings, by user name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SavedBindings {
@@ -53,7 +53,7 @@ pub struct SavedBindings {
     pub incoming: Vec<String>,
     /// The outgoing account.
     pub outgoing: Option<String>,
-    /// The last incoming account was deleted, which lets nobody in.
+    /// The last incoming account was deleted, so all logins are refused.
     #[serde(default, skip_serializing_if = "is_false")]
     pub required: bool,
 }
@@ -68,25 +68,25 @@ pub struct SavedAcl {
     pub names: Vec<String>,
 }
 
-/// A unit.
+/// A saved LUN.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SavedLun(pub LunSpec);
 
-/// A target.
+/// A saved target.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SavedTarget {
-    /// Its id.
+    /// The target ID.
     pub tid: Tid,
-    /// Its name.
+    /// The target's name.
     pub name: String,
-    /// targets.conf has it, or had it.
+    /// Whether the target is or was in targets.conf.
     #[serde(default, skip_serializing_if = "is_false")]
     pub from_file: bool,
-    /// State is ready.
+    /// Whether the target's state is `ready`.
     pub ready: bool,
-    /// iSCSI keys that were given.
+    /// The iSCSI keys that were set.
     pub params: BTreeMap<String, String>,
     /// Seconds between NOP-Ins.
     pub nop_interval: i32,
@@ -94,11 +94,11 @@ pub struct SavedTarget {
     pub nop_count: i32,
     /// Accounts.
     pub bindings: SavedBindings,
-    /// Access rules.
+    /// The access rules.
     pub acl: SavedAcl,
-    /// Redirect; an empty address: none.
+    /// The login redirect. An empty address means none.
     pub redirect: Redirect,
-    /// Units, LUN 0 with them.
+    /// The LUNs, including LUN 0.
     pub luns: Vec<SavedLun>,
 }
 
@@ -106,24 +106,24 @@ fn is_false(flag: &bool) -> bool {
     !flag
 }
 
-/// Why a saved state was not taken.
+/// Why a saved state could not be restored.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// Contradicts itself.
+    /// The state is inconsistent.
     #[error("{0}")]
     Content(String),
-    /// The engine refused something that needs no device.
+    /// The engine refused an operation that needs no device.
     #[error("{what}: {refusal}")]
     Engine {
-        /// What was restored.
+        /// The object that was being restored.
         what: String,
-        /// What the engine said.
+        /// The engine's error.
         refusal: Refusal,
     },
 }
 
-/// Version 1 was that of the first release. Version 2 says who made a target, and which ones ask for an account that nobody
-/// has any more.
+/// Version 1 is from the first release. Version 2 adds who created each target, and which targets require authentication although
+/// no account is left.
 impl Stored for SavedState {
     const VERSION: u32 = 2;
 
@@ -137,7 +137,7 @@ impl Stored for SavedState {
 }
 
 impl SavedState {
-    /// A daemon without anything.
+    /// The state of an unconfigured daemon.
     pub fn empty() -> Self {
         SavedState {
             system: SavedSystem {
@@ -153,12 +153,12 @@ impl SavedState {
         }
     }
 
-    /// The target of a name.
+    /// Looks up a target by name.
     pub fn target(&self, name: &str) -> Option<&SavedTarget> {
         self.targets.iter().find(|t| t.name == name)
     }
 
-    /// As text, in the shape of the first release: what only later ones know is left out.
+    /// Serializes in the first release's format, omitting the fields that were added later.
     pub fn to_json(&self) -> serde_json::Result<String> {
         let mut state = self.clone();
         state.discovery.required = false;
@@ -173,26 +173,26 @@ impl SavedState {
         serde_json::to_string_pretty(&value)
     }
 
-    /// From text of this or an earlier release.
+    /// Parses the format of this or an earlier release.
     pub fn from_json(text: &str) -> Result<Self, Damage> {
         stored::from_bytes(text.as_bytes())
     }
 }
 
 impl Control {
-    /// What is configured now.
+    /// The current configuration.
     pub fn saved(&self) -> SavedState {
         self.conf.saved(Moment::Now)
     }
 
-    /// What a start has to find.
+    /// The configuration that the next start must restore.
     pub fn saved_for_next_start(&self) -> SavedState {
         self.conf.saved(Moment::NextStart)
     }
 
-    /// Brings `saved` back into a state that has no targets yet. A unit whose device cannot be opened, and a portal whose
-    /// address is not there, stay configured without it (the unit offline); the texts that come back say so. Anything
-    /// else that is wrong is an error, and the state must not be used then.
+    /// Restores `saved` into a state that has no targets yet, and returns warnings. A LUN whose device cannot be opened stays
+    /// configured but offline, and a portal whose address does not exist stays configured. Any other problem is an error, after
+    /// which the state must not be used.
     pub fn restore(
         &mut self,
         saved: &SavedState,
@@ -317,12 +317,12 @@ impl Control {
     }
 }
 
-/// What `ready` means in a saved target.
+/// Selects which value of `ready` a saved target has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Moment {
-    /// What it is.
+    /// The current value.
     Now,
-    /// What it is to be after a restart.
+    /// The value after a restart.
     NextStart,
 }
 
@@ -331,7 +331,7 @@ impl Configured {
         self.saved_with_units(moment, |_| true)
     }
 
-    /// With the units of those targets that `of` wants.
+    /// The saved state, with LUNs only for the targets that `of` selects.
     pub(super) fn saved_with_units(&self, moment: Moment, of: impl Fn(&Target) -> bool) -> SavedState {
         let mut targets: Vec<_> = self.targets.values().filter(|t| t.served.is_none()).collect();
         targets.sort_by_key(|t| t.created);
@@ -362,7 +362,7 @@ impl System {
 }
 
 impl Target {
-    /// With these units alone.
+    /// The saved target, with only the given LUNs.
     pub(super) fn saved<'a>(&self, moment: Moment, luns: impl Iterator<Item = &'a Arc<Lun>>) -> SavedTarget {
         SavedTarget {
             tid: self.tid,

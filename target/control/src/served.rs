@@ -1,7 +1,7 @@
-//! Targets that are services of a cluster: cluster.conf says what they are, and the cluster where they run.
+//! Targets that are cluster services: cluster.conf defines them, and the cluster decides where they run.
 //!
-//! They are in no saved state, so that no restart brings one back beside the node that has it now, and tgt-admin does not know of
-//! them. tgtadm shows them, and changes nothing of them. Nothing of their units' identities comes from this installation.
+//! They are not in the saved state, so a restart cannot start one while another node runs it, and tgt-admin does not see them.
+//! tgtadm shows them but cannot change them. Their LUNs' identities do not depend on this installation.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,32 +15,32 @@ use super::error::{Refusal, TgtError};
 use super::params::TargetParams;
 use super::{Control, Lun, Target, identity, luns, reach, targets};
 
-/// Their ids begin here, where none is asked for: tgt-admin counts from 1, and does not see them.
+/// The first automatically assigned ID. tgt-admin counts from 1, and does not see these targets.
 const FIRST_TID: Tid = 100_001;
 
-/// A target, without its units.
+/// A cluster service's target, without its LUNs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServedTarget {
-    /// Its iSCSI name.
+    /// The target's iSCSI name.
     pub name: String,
-    /// Its id; none: any.
+    /// The target ID. `None` assigns one automatically.
     pub tid: Option<Tid>,
     /// Address rules.
     pub addresses: Vec<String>,
     /// Name rules.
     pub initiators: Vec<String>,
-    /// Its accounts, which are no other target's.
+    /// The target's accounts, which no other target shares.
     pub auth: AuthSnapshot,
-    /// Where it is reached; none: wherever the daemon listens.
+    /// The target's own portals. If there are none, it is reachable wherever the daemon listens.
     pub portals: Vec<Portal>,
-    /// Where other nodes serve it at the same time: a discovery names these too.
+    /// The portals on which other nodes serve the target at the same time. Discovery lists these too.
     pub portals_elsewhere: Vec<Portal>,
-    /// As `tgtadm --mode target --op update` takes them.
+    /// Parameters in the form that `tgtadm --mode target --op update` takes.
     pub parameters: Vec<(String, String)>,
 }
 
 impl ServedTarget {
-    /// Whether it would be taken, as far as can be said without a daemon.
+    /// Validates the target, as far as that is possible without a daemon.
     pub fn check(&self) -> Result<(), Refusal> {
         targets::check_target_name(&self.name)?;
         if let Some(tid) = self.tid.filter(|tid| *tid <= 0) {
@@ -49,12 +49,12 @@ impl ServedTarget {
         self.shape(&mut Target::empty(1, &self.name, TargetParams::new(0, 0)))
     }
 
-    /// Whether a connection that came to `local` may log in.
+    /// Whether a connection to the address `local` may log in.
     pub fn is_reached_at(&self, local: SocketAddr) -> bool {
         self.portals.is_empty() || self.portal_group(local).is_some()
     }
 
-    /// The tag of its own portal to which a connection to `local` has come.
+    /// The tag of the target's own portal that accepts connections to `local`.
     pub fn portal_group(&self, local: SocketAddr) -> Option<u16> {
         reach::group_at(&self.portals, local)
     }
@@ -77,14 +77,14 @@ impl ServedTarget {
     }
 }
 
-/// Whether who listens at `portal` is reached at `address`.
+/// Whether a listener on `portal` receives connections to `address`.
 pub fn covers(portal: SocketAddr, address: SocketAddr) -> bool {
     let (own, asked) = (portal.ip(), address.ip().to_canonical());
     portal.port() == address.port()
         && (own == asked || own.is_unspecified() && own.is_ipv4() == asked.is_ipv4())
 }
 
-/// A unit of the target called `target`, by tgtadm's options of a new one (`path=...,bstype=...`) and its parameters (`key=value`).
+/// Builds a LUN of the target `target` from tgtadm's creation options (`path=...,bstype=...`) and parameters (`key=value`).
 pub fn served_unit(target: &str, lun: u64, options: &str, parameters: &[String]) -> Result<LunSpec, Refusal> {
     if lun == 0 || lun >= LUNS_PER_TARGET_MAX as u64 {
         let why = format!("lun {lun}; 0 is the controller, and a disk has 1 to {}", LUNS_PER_TARGET_MAX - 1);
@@ -108,35 +108,35 @@ fn of_service(mut spec: LunSpec, target: &str) -> LunSpec {
     spec
 }
 
-/// What is done with such a target. Each of it may be asked for again, and then changes nothing.
+/// An operation on a cluster service's target. All operations are idempotent.
 #[derive(Clone, Debug)]
 pub enum Serve {
-    /// It is there as this says. A new one is closed, and has no units.
+    /// Ensures that the target exists as specified. A new target is closed and has no LUNs.
     Target(Box<ServedTarget>),
-    /// It is not there; its media are free.
+    /// Ensures that the target does not exist and its backing stores are released.
     NoTarget,
-    /// It has this unit, which is of [`served_unit`].
+    /// Ensures that the target has this LUN, built by [`served_unit`].
     Unit(Box<LunSpec>),
-    /// It has no unit of this number; its medium is free.
+    /// Ensures that the target has no LUN of this number, and that its backing store is released.
     NoUnit(u64),
-    /// Initiators may log in.
+    /// Allows initiators to log in.
     Open,
-    /// They are told to come again, and have no sessions.
+    /// Drops all sessions, and tells initiators that log in to retry later.
     Closed,
 }
 
-/// Such a target as it is.
+/// The current state of a cluster service's target.
 #[derive(Clone, Debug)]
 pub struct ServedView {
-    /// What it was made by.
+    /// The definition that the target was created from.
     pub target: Arc<ServedTarget>,
-    /// Initiators may log in.
+    /// Whether initiators may log in.
     pub is_open: bool,
-    /// Without the controller.
+    /// The LUNs, excluding the controller.
     pub units: BTreeMap<u64, LunSpec>,
 }
 
-/// The refusal of a request for such a target.
+/// Refuses a management request for a target that is a cluster service.
 pub(super) fn check_own(target: &Target) -> Result<(), Refusal> {
     if target.served.is_none() {
         return Ok(());
@@ -148,7 +148,7 @@ pub(super) fn check_own(target: &Target) -> Result<(), Refusal> {
 }
 
 impl Control {
-    /// All that this daemon has.
+    /// This daemon's targets that are cluster services.
     pub fn served(&self) -> Vec<ServedView> {
         let view = |target: &Arc<Target>| {
             let units = target.luns.range(1..).map(|(number, lun)| (*number, lun.spec.clone()));
@@ -157,7 +157,7 @@ impl Control {
         self.conf.targets.values().filter_map(view).collect()
     }
 
-    /// Does something with the one called `name`.
+    /// Applies an operation to the cluster service's target called `name`.
     pub fn serve(&mut self, name: &str, what: &Serve, backend: &mut dyn Backend) -> Result<(), Refusal> {
         let is_it = |t: &&Arc<Target>| t.served.is_some() && same_name(&t.name, name);
         let there = self.conf.targets.values().find(is_it).cloned();
@@ -324,7 +324,7 @@ mod tests {
         ] {
             assert!(ask(mode, op, payload).unwrap_err().detail.contains("cluster.conf"), "{mode:?} {op:?}");
         }
-        // An account of the node with the same name is another one.
+        // The node's account with the same name is a separate account.
         ask(Mode::Account, Op::New, "user=joe,password=that of the node").unwrap();
         ask(Mode::Account, Op::Delete, "user=joe").unwrap();
         let snapshot = backend.snapshot.unwrap();

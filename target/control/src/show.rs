@@ -16,7 +16,7 @@ const TAB2: &str = "        ";
 const TAB3: &str = "            ";
 const TAB4: &str = "                ";
 
-/// Lines go to a String, which cannot fail.
+/// Appends a line. Writing to a String cannot fail.
 macro_rules! line {
     ($out:expr, $($arg:tt)*) => { { let _ = writeln!($out, $($arg)*); } };
 }
@@ -29,7 +29,7 @@ fn ready(ready: bool) -> &'static str {
     if ready { "ready" } else { "offline" }
 }
 
-/// tgt's megabytes: 10^6 bytes, by integer arithmetic that rounds in its own way (and wraps below 974 KiB).
+/// tgt's megabytes (10^6 bytes), with its integer arithmetic, which rounds unusually and wraps below 974 KiB.
 pub(super) fn megabytes(size: u64) -> u64 {
     let sectors = size / 512;
     sectors.wrapping_sub((sectors / 625).wrapping_sub(974)) / 1950
@@ -187,7 +187,7 @@ fn show_lun(out: &mut String, number: u64, lun: &Lun, backend: &dyn Backend) {
     }
 }
 
-/// The titles of a unit's lines in tgt's order.
+/// The titles of a LUN's lines, in tgt's order.
 const LUN_LINES: [&str; 13] = [
     "Type",
     "SCSI ID",
@@ -204,7 +204,7 @@ const LUN_LINES: [&str; 13] = [
     "Backing store flags",
 ];
 
-/// A unit's lines by their titles: those that tgt has, then others.
+/// A LUN's lines as title and value: tgt's lines first, then the others.
 fn lun_lines(parameters: &[LunParameter], spec: &LunSpec, info: &LunInfo) -> Vec<(&'static str, String)> {
     let mut lines = vec![
         ("Type", spec.device_type.name().to_owned()),

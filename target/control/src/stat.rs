@@ -1,4 +1,4 @@
-//! What `--op stat` prints: tgt's tables byte for byte, and a longer text of our own with rates and latencies.
+//! The output of `--op stat`: tgt's tables byte for byte, and Plinth's extended text with rates and latencies.
 
 use std::fmt::Write;
 
@@ -71,7 +71,7 @@ impl Control {
             .ok_or_else(|| Refusal::new(TgtError::NoSession, format!("no session {sid}")))
     }
 
-    /// Rates, latencies and limits, of what `what` and the request's fields name.
+    /// Rates, latencies and limits of the objects that `what` and the request's fields select.
     pub(super) fn stat_extended(&self, what: &str, request: &Request, backend: &dyn Backend) -> Response {
         let mut out = String::new();
         match what {

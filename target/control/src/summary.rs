@@ -1,4 +1,4 @@
-//! What a node says of its target in a few words.
+//! A short summary of the target for the node's status.
 
 use std::collections::BTreeSet;
 
@@ -8,17 +8,17 @@ use super::backend::{Backend, DeviceType};
 use super::{Control, Tid};
 use crate::admission::Closed;
 
-/// The target's configuration, as far as a node's status shows it.
+/// The part of the target's configuration that a node's status shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
-    /// Where it listens.
+    /// The addresses that the daemon listens on.
     pub portals: Vec<String>,
     /// Configured portals that could not be opened.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failed_portals: Vec<String>,
-    /// Its targets.
+    /// The configured targets.
     pub targets: Vec<TargetView>,
-    /// Nodes of clusters that it refuses.
+    /// The fenced cluster nodes whose logins are refused.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fenced: Vec<Closed>,
 }
@@ -26,31 +26,31 @@ pub struct Summary {
 /// A target.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TargetView {
-    /// Its number.
+    /// The target ID.
     pub tid: Tid,
-    /// Its iSCSI name.
+    /// The target's iSCSI name.
     pub name: String,
-    /// Sessions of initiators.
+    /// The number of sessions.
     pub sessions: usize,
-    /// Units, without the controller.
+    /// The LUNs, excluding the controller.
     pub units: Vec<UnitView>,
 }
 
 /// A logical unit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitView {
-    /// Its number.
+    /// The logical unit number.
     pub lun: u64,
-    /// What stands behind it: a file, or a device of the registry.
+    /// The backing store: a file, or a device in the registry.
     pub path: Option<String>,
-    /// Bytes.
+    /// The size in bytes.
     pub size_bytes: u64,
-    /// What stands behind it could not be opened.
+    /// Whether the backing store could not be opened.
     pub missing: bool,
 }
 
 impl Control {
-    /// The whole of it.
+    /// Summarizes the portals and targets.
     pub fn summary(&self, backend: &dyn Backend) -> Summary {
         let targets = self.conf.targets.values().map(|target| {
             let units = target.luns.iter().filter(|(_, lun)| lun.spec.device_type != DeviceType::Controller);
@@ -76,13 +76,13 @@ impl Control {
         }
     }
 
-    /// Paths of units that could not be opened.
+    /// The paths of the backing stores that could not be opened.
     pub fn missing_media(&self) -> BTreeSet<String> {
         let luns = self.conf.targets.values().flat_map(|target| target.luns.values());
         luns.filter(|lun| lun.missing).filter_map(|lun| Some(lun.spec.medium()?.into_owned())).collect()
     }
 
-    /// Units on `path`: target, number, and whether it could not be opened.
+    /// The LUNs backed by `path`, each as target name, target ID, LUN, and whether opening it failed.
     pub fn units_on<'a>(&'a self, path: &'a str) -> impl Iterator<Item = (&'a str, Tid, u64, bool)> {
         self.conf.targets.values().flat_map(move |target| {
             let on = target.luns.iter().filter(move |(_, lun)| lun.spec.medium().as_deref() == Some(path));

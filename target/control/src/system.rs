@@ -1,4 +1,4 @@
-//! The daemon as a whole, and its one driver.
+//! Requests for the daemon as a whole and for its only driver.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ impl Control {
             Op::Show => Ok(self.show_system(backend)),
             Op::Stats => Ok(self.stat_system(backend)),
             Op::Update => self.update_system(&request.payload, backend),
-            // A service that ends takes the system offline first. What is configured is there again at its next start.
+            // Stopping the service takes the system offline first. The configuration is restored at the next start.
             Op::Delete if self.persistent && !self.conf.system.online => Ok(String::new()),
             Op::Delete if self.conf.targets.is_empty() => Ok(String::new()),
             Op::Delete => {
@@ -79,7 +79,7 @@ impl Control {
         Ok(String::new())
     }
 
-    /// From here on, what targets are now is also what they are after a restart.
+    /// Takes the system online. From now on, the targets' current states are also their states after a restart.
     fn go_online(&mut self) {
         self.conf.system.online = true;
         for target in self.conf.targets.values_mut().filter(|t| t.ready != t.ready_next) {

@@ -1,4 +1,4 @@
-//! Targets: made, deleted, bound, updated.
+//! Creates, deletes, binds and updates targets.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,9 +13,9 @@ use super::params::TargetParams;
 use super::{Bindings, Control, Target, reach};
 use crate::mgmt::{Op, Request, Response};
 
-/// Bytes of an iSCSI name (RFC 7143 4.2.7.2).
+/// Maximum length of an iSCSI name in bytes (RFC 7143 4.2.7.2).
 const NAME_MAX: usize = 223;
-/// Parameters of a target that are no keys of iSCSI.
+/// Target parameters that are not iSCSI keys.
 const SETTINGS: [&str; 7] =
     ["state", "AuthMethod", "RedirectAddress", "RedirectPort", "RedirectReason", "nop_interval", "nop_count"];
 const ADDRESS: &str = "initiator-address=";
@@ -213,17 +213,17 @@ pub(super) fn set_parameter(target: &mut Target, name: &str, value: &str) -> Res
     Ok(())
 }
 
-/// What a target takes by name and value: from tgtadm, and as a directive of targets.conf.
+/// The names of all target parameters, which tgtadm and targets.conf can both set.
 pub fn target_parameters() -> impl Iterator<Item = &'static str> {
     SETTINGS.into_iter().chain(super::params::names())
 }
 
-/// Whether a target would take this parameter.
+/// Validates a target parameter.
 pub fn check_target_parameter(name: &str, value: &str) -> Result<(), Refusal> {
     set_parameter(&mut Target::empty(1, "", TargetParams::new(0, 0)), name, value)
 }
 
-/// The characters that tgt takes in a target's name.
+/// Checks that a target name has a valid length and only the characters that tgt accepts.
 pub fn check_target_name(name: &str) -> Result<(), Refusal> {
     let strange = |c: &char| !(c.is_ascii_alphanumeric() || matches!(c, ':' | '.' | '-'));
     if let Some(c) = name.chars().find(strange) {
@@ -263,7 +263,7 @@ struct AclRules<'a> {
 }
 
 impl<'a> AclRules<'a> {
-    /// `initiator-address=A`, `initiator-name=N`, or both in this order. tgt takes the whole rest for the address.
+    /// Parses `initiator-address=A`, `initiator-name=N`, or both in this order. tgt takes the whole remainder as the address.
     fn parse(payload: &'a str) -> Result<Self, Refusal> {
         let (address, name) = match payload.find(NAME) {
             Some(at) => (payload.get(..at).unwrap_or_default(), payload.get(at + NAME.len()..)),
@@ -302,7 +302,7 @@ impl<'a> AclRules<'a> {
     }
 }
 
-/// How an address stands in tgt's texts.
+/// Formats an address as tgt prints it.
 pub(super) fn address_text(address: IpAddr) -> String {
     address.to_canonical().to_string()
 }

@@ -1,5 +1,5 @@
-//! A backend without an engine: it opens any path that does not contain "missing", keeps sessions that a test put there, and
-//! remembers what was asked of it. For tests of everything that stands on the control state.
+//! A fake backend for tests of code that uses the control state. It opens any path that does not contain "missing", holds the
+//! sessions that a test inserts, and records the calls made to it.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -12,7 +12,8 @@ use super::backend::{
 use super::error::{Refusal, TgtError};
 use super::parameters::{LUN_PARAMETERS, LunParameter, Origin};
 
-/// The parameters of a unit and a new one, `one_more`, whose value is the rotation rate. Whatever follows from the table has it.
+/// The LUN parameter table plus a new parameter, `one_more`, whose value is the rotation rate. Everything derived from the table
+/// must include it.
 pub fn table_with_one_more() -> Vec<LunParameter> {
     let one_more = LUN_PARAMETERS.iter().filter(|p| p.name == "rotation_rate").map(|p| {
         let mut parameter = p.clone();
@@ -23,34 +24,34 @@ pub fn table_with_one_more() -> Vec<LunParameter> {
     LUN_PARAMETERS.iter().cloned().chain(one_more).collect()
 }
 
-/// The backend.
+/// A backend without an engine, whose state tests can set and inspect.
 #[derive(Debug, Default)]
 pub struct FakeBackend {
-    /// Open units.
+    /// The open LUNs.
     pub units: BTreeMap<LunHandle, LunSpec>,
-    /// Units that have commands in flight.
+    /// LUNs that have commands in flight.
     pub busy: Vec<LunHandle>,
-    /// Units whose removal an initiator prevents.
+    /// LUNs whose removal an initiator prevents.
     pub prevented: Vec<LunHandle>,
     /// Sessions by target.
     pub sessions: BTreeMap<Tid, Vec<SessionView>>,
-    /// Counters by unit.
+    /// Counters by LUN.
     pub stats: BTreeMap<LunHandle, Vec<NexusStats>>,
-    /// Addresses that listen.
+    /// The listening addresses.
     pub portals: Vec<SocketAddr>,
-    /// What was published last.
+    /// The last published snapshot.
     pub snapshot: Option<Arc<Snapshot>>,
-    /// How often something was published.
+    /// The number of snapshots published.
     pub published: usize,
     /// Changes that were applied, in order.
     pub changes: Vec<(LunHandle, LunChange)>,
-    /// Units whose loss somebody accepted.
+    /// LUNs whose data loss was accepted.
     pub accepted: Vec<LunHandle>,
     /// Verbose logging.
     pub debug: bool,
-    /// Devices that other nodes have, too, with their common names.
+    /// Devices that are shared with other nodes, with their common names.
     pub common: BTreeMap<String, String>,
-    /// Two units cannot have one path, unless `bsopts` are given.
+    /// Refuses a second LUN on the same path, unless it has `bsopts`.
     pub exclusive: bool,
     opened: u64,
 }

@@ -1,7 +1,7 @@
-//! The commands of the target: tgtadm, tgt-admin and tgtimg, as tgt's users know them.
+//! The target's commands: tgtadm, tgt-admin and tgtimg, compatible with tgt's.
 //!
-//! Each command is a function from its arguments (the first is the name it was called by) to its exit code; the one
-//! binary calls it. Options, texts and exit codes are tgt's (docs/reference/compatibility.md has the differences).
+//! Each command is a function from its arguments (the first is the name it was invoked as) to its exit code, and the single
+//! binary dispatches to it. Options, output and exit codes are tgt's. docs/reference/compatibility.md lists the differences.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod tgt_admin;
@@ -15,7 +15,7 @@ pub use tgtadm::run as run_tgtadm;
 pub use tgtimg::run as run_tgtimg;
 pub use tool::Terminal;
 
-/// tgt's version whose behaviour these commands have.
+/// The version of tgt that these commands emulate.
 pub const TGT_VERSION: &str = "1.0.85";
 
 /// What the version options print.
@@ -38,7 +38,7 @@ pub fn tgtimg(args: &[OsString]) -> i32 {
     Terminal::run("tgtimg", args, run_tgtimg)
 }
 
-/// tgt's texts and files, for who reads and writes them elsewhere.
+/// Helpers for other crates that read or write tgt's output and files.
 pub mod texts {
     pub use crate::tgt_admin::current::shown_targets;
     pub use crate::tgt_admin::dump::quoted;

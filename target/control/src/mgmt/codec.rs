@@ -1,4 +1,4 @@
-//! Requests and responses as bytes.
+//! Encodes and decodes management requests and responses.
 
 use base::limits::{MANAGEMENT_BATCH_MAX, MANAGEMENT_PAYLOAD_MAX};
 use serde::{Deserialize, Serialize};
@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 use super::{Mode, Op, TID_ALL, device_type};
 use crate::error::{Refusal, TgtError};
 
-/// Bytes of a request's header.
+/// The size of a request header.
 pub const HEADER_BYTES: usize = 120;
-/// Bytes of a response's header.
+/// The size of a response header.
 pub const RESPONSE_BYTES: usize = 8;
 
 const LLD_BYTES: usize = 64;
@@ -23,21 +23,21 @@ const DEVICE_TYPE_AT: usize = 104;
 const AC_DIR_AT: usize = 108;
 const FORCE_AT: usize = 116;
 
-/// Bytes that are no request or response. The connection is closed; there is nothing to answer.
+/// A malformed request or response. The connection is closed without a reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     /// The length field does not even cover the header.
     #[error("length {0} is shorter than the header")]
     TooShort(u32),
-    /// More than a management request may have.
+    /// The payload exceeds the limit for a management request.
     #[error("payload of {0} bytes, the limit is {1}")]
     TooLong(usize, usize),
-    /// The payload has another length than the header said.
+    /// The payload's length differs from the length in the header.
     #[error("payload of {got} bytes where the header says {said}")]
     Length {
-        /// What came.
+        /// The actual length.
         got: usize,
-        /// What was announced.
+        /// The length in the header.
         said: usize,
     },
     /// Not UTF-8 text.
@@ -52,15 +52,15 @@ pub struct RequestHeader {
     payload_bytes: usize,
 }
 
-/// A request. In a batch it is JSON, without the fields that say nothing.
+/// A management request. In a batch it is encoded as JSON, omitting fields that have their default value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Request {
-    /// Number of the mode; [`Mode::from_wire`].
+    /// The mode number. See [`Mode::from_wire`].
     pub mode: u32,
-    /// Number of the operation; [`Op::from_wire`].
+    /// The operation number. See [`Op::from_wire`].
     pub op: u32,
-    /// Low-level driver; empty: the first.
+    /// The low-level driver. Empty selects the first one.
     #[serde(skip_serializing_if = "says_nothing")]
     pub lld: String,
     /// Target, or [`TID_ALL`].
@@ -79,13 +79,13 @@ pub struct Request {
     /// Peripheral device type.
     #[serde(skip_serializing_if = "says_nothing")]
     pub device_type: u32,
-    /// An account as outgoing.
+    /// Binds or unbinds the account as the outgoing one.
     #[serde(skip_serializing_if = "says_nothing")]
     pub outgoing: bool,
-    /// Even if it is in use.
+    /// Proceed even if the object is in use.
     #[serde(skip_serializing_if = "says_nothing")]
     pub force: bool,
-    /// Options, joined by commas. Without the NUL.
+    /// Comma-separated options, without the terminating NUL.
     #[serde(skip_serializing_if = "says_nothing")]
     pub payload: String,
 }
@@ -101,7 +101,7 @@ impl Default for Request {
 }
 
 impl Request {
-    /// A request with nothing but mode and operation, and what tgtadm sends where no option says otherwise.
+    /// A request with the given mode and operation, and tgtadm's defaults in all other fields.
     pub fn new(mode: Mode, op: Op) -> Self {
         Request {
             mode: mode.to_wire(),
@@ -119,7 +119,7 @@ impl Request {
         }
     }
 
-    /// The request as bytes. The payload may be longer than a daemon takes: that is for the daemon to say.
+    /// Encodes the request. The payload's length is not checked, because the daemon enforces the limit.
     pub fn encode(&self) -> Vec<u8> {
         let payload_bytes = if self.payload.is_empty() { 0 } else { self.payload.len() + 1 };
         let mut out = vec![0; HEADER_BYTES];
@@ -151,7 +151,7 @@ impl Request {
 }
 
 impl RequestHeader {
-    /// Reads a header.
+    /// Decodes a request header.
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, Malformed> {
         let len = u32_at(bytes, LEN_AT);
         let payload_bytes = (len as usize).checked_sub(HEADER_BYTES).ok_or(Malformed::TooShort(len))?;
@@ -184,7 +184,7 @@ impl RequestHeader {
         self.payload_bytes
     }
 
-    /// The request, with its payload. Text ends at the first NUL.
+    /// Completes the request with its payload. The text ends at the first NUL.
     pub fn with_payload(self, payload: &[u8]) -> Result<Request, Malformed> {
         if payload.len() != self.payload_bytes {
             return Err(Malformed::Length { got: payload.len(), said: self.payload_bytes });
@@ -195,20 +195,20 @@ impl RequestHeader {
     }
 }
 
-/// An answer: text to print (may be empty), or why not.
+/// A reply: the text to print (possibly empty), or a refusal.
 pub type Response = Result<String, Refusal>;
 
 /// The fixed part of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResponseHeader {
-    /// tgt's error number; 0: success.
+    /// tgt's error number, or 0 for success.
     pub error: u32,
-    /// Bytes of text that follow, with the NUL.
+    /// The length of the text that follows, including the NUL.
     pub text_bytes: usize,
 }
 
 impl ResponseHeader {
-    /// Reads a header.
+    /// Decodes a response header.
     pub fn decode(bytes: &[u8; RESPONSE_BYTES]) -> Result<Self, Malformed> {
         let len = u32_at(bytes, 4);
         let text_bytes = (len as usize).checked_sub(RESPONSE_BYTES).ok_or(Malformed::TooShort(len))?;
@@ -216,16 +216,16 @@ impl ResponseHeader {
     }
 }
 
-/// What the daemon said, as a client sees it.
+/// The daemon's reply, as a client sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Success, and text to print.
+    /// Success, with the text to print.
     Text(String),
-    /// An error by its number, and why, where the daemon says so.
+    /// An error number, with the reason if the daemon gives one.
     Refused {
-        /// tgt's number.
+        /// tgt's error number.
         code: u32,
-        /// Why; empty from a stock tgtd.
+        /// The reason. Empty if the daemon is a stock tgtd.
         detail: String,
     },
 }
@@ -250,7 +250,7 @@ impl From<Answer> for Response {
     }
 }
 
-/// The response as bytes.
+/// Encodes a response.
 pub fn encode_response(response: &Response) -> Vec<u8> {
     let (error, text) = match response {
         Ok(text) => (0, text.as_str()),

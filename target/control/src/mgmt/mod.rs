@@ -1,9 +1,9 @@
-//! The management protocol of tgt, byte for byte: what a stock tgtadm sends and what it takes for an answer.
+//! tgt's management protocol, byte for byte as a stock tgtadm sends and expects it.
 //!
-//! One request a connection. A request is a header of 120 bytes and a payload of at most
-//! [`MANAGEMENT_PAYLOAD_MAX`](base::limits::MANAGEMENT_PAYLOAD_MAX) bytes (one of [`Mode::Plinth`]:
-//! [`MANAGEMENT_BATCH_MAX`](base::limits::MANAGEMENT_BATCH_MAX)); a response is a header of 8 bytes and text.
-//! Numbers are in the machine's byte order, texts end with a NUL that the length counts.
+//! Each connection carries one request. A request is a 120-byte header and a payload of at most
+//! [`MANAGEMENT_PAYLOAD_MAX`](base::limits::MANAGEMENT_PAYLOAD_MAX) bytes, or
+//! [`MANAGEMENT_BATCH_MAX`](base::limits::MANAGEMENT_BATCH_MAX) for [`Mode::Plinth`]. A response is an 8-byte header and text.
+//! Numbers are in host byte order. Text ends with a NUL, which the length includes.
 //!
 //! ```text
 //! request   mode u32 | op u32 | lld [64] | len u32 | tid i32 | sid u64 | lun u64 | cid u32 | host_no u32
@@ -11,9 +11,8 @@
 //! response  err u32 | len u32 | text
 //! ```
 //!
-//! Two things go beyond tgt, and neither disturbs a stock tool: a response with an error may carry a text that says
-//! why (a stock tgtadm does not read it), and [`Mode::Plinth`] asks for what tgt cannot give (a stock tgtd answers
-//! "invalid request").
+//! There are two extensions, and neither affects a stock tool. An error response may carry a text with the reason, which a stock
+//! tgtadm does not read. [`Mode::Plinth`] requests features that tgt lacks, and a stock tgtd replies "invalid request".
 
 mod codec;
 
@@ -22,7 +21,7 @@ pub use codec::{
     encode_response,
 };
 
-/// What a request is about.
+/// The kind of object that a request is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// The daemon.
@@ -41,11 +40,11 @@ pub enum Mode {
     Connection,
     /// An account.
     Account,
-    /// Plinth's own: the payload is one of [`verb`].
+    /// Plinth's extensions. The payload begins with one of the words in [`verb`].
     Plinth,
 }
 
-/// What to do with it.
+/// The operation that a request performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)] // tgtadm's words
 pub enum Op {
@@ -61,23 +60,23 @@ pub enum Op {
     Plinth,
 }
 
-/// Payloads of [`Mode::Plinth`]. The fields of the header narrow down what is asked for, as they do in tgt's requests.
+/// The payloads of [`Mode::Plinth`]. The header fields select the object, as they do in tgt's requests.
 pub mod verb {
-    /// Everything that was configured, with secrets, in JSON: what tools of the first release work with.
+    /// Returns the whole configuration as JSON, including secrets. The tools of the first release use this.
     pub const STATE: &str = "state";
-    /// What a plan needs ([`Inspected`](crate::Inspected)), in JSON; followed by a blank and the name of a target,
-    /// the units of that one alone.
+    /// Returns the state needed for planning ([`Inspected`](crate::Inspected)) as JSON. If a space and a target name follow, only
+    /// that target's LUNs are included.
     pub const INSPECT: &str = "inspect";
-    /// Many requests as one change: followed by a blank and a [`Batch`](crate::batch::Batch) in JSON. It may be
-    /// longer than other requests.
+    /// Applies many requests as one change. A space and a [`Batch`](crate::batch::Batch) in JSON follow. This request may be
+    /// longer than others.
     pub const BATCH: &str = "batch";
-    /// Counters, rates and latencies of units by initiator, as text.
+    /// Returns the LUNs' counters, rates and latencies per initiator, as text.
     pub const STAT_TEXT: &str = "stat-text";
-    /// `show` or `stat` of a mode in JSON: followed by a blank and the mode and op, as in `json target show`.
+    /// Returns a mode's `show` or `stat` output as JSON. A space, the mode and the operation follow, as in `json target show`.
     pub const JSON: &str = "json";
 }
 
-/// "All targets", and the discovery accounts.
+/// The target ID that selects all targets, or the discovery accounts.
 pub const TID_ALL: i32 = -1;
 
 const MODES: [(u32, Mode); 9] = [
@@ -106,24 +105,24 @@ const OPS: [(u32, Op); 10] = [
 ];
 
 impl Mode {
-    /// The mode of a number on the wire.
+    /// Decodes a mode number.
     pub fn from_wire(number: u32) -> Option<Self> {
         MODES.iter().find(|(n, _)| *n == number).map(|(_, m)| *m)
     }
 
-    /// Its number on the wire.
+    /// The mode's number on the wire.
     pub fn to_wire(self) -> u32 {
         MODES.iter().find(|(_, m)| *m == self).map_or(u32::MAX, |(n, _)| *n)
     }
 }
 
 impl Op {
-    /// The operation of a number on the wire.
+    /// Decodes an operation number.
     pub fn from_wire(number: u32) -> Option<Self> {
         OPS.iter().find(|(n, _)| *n == number).map(|(_, o)| *o)
     }
 
-    /// Its number on the wire.
+    /// The operation's number on the wire.
     pub fn to_wire(self) -> u32 {
         OPS.iter().find(|(_, o)| *o == self).map_or(u32::MAX, |(n, _)| *n)
     }
@@ -144,7 +143,7 @@ pub mod device_type {
     /// pt
     pub const PASS_THROUGH: u32 = 0xff;
 
-    /// What to call a number in a message.
+    /// The name of a device type, for messages.
     pub fn name(number: u32) -> &'static str {
         match number {
             DISK => "disk",

@@ -1,4 +1,4 @@
-//! From a target of the configuration to the steps that make it, in tgt-admin's order: who may log in comes last.
+//! Builds the steps that create a configured target, in tgt-admin's order, which sets access rules last.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use super::current::Current;
 use super::devices::DirectStore;
 use super::step::{LunOptions, Step, Words};
 
-/// Users that have an account, or will have one when the steps so far are done.
+/// The users that have an account, or will have one after the steps planned so far.
 #[derive(Debug, Default)]
 pub(super) struct Known {
     there: BTreeSet<String>,
@@ -22,12 +22,13 @@ impl Known {
         Known { there, made: BTreeSet::new() }
     }
 
-    /// The account is there already.
+    /// Whether the account already exists.
     pub fn is_there(&self, user: &str) -> bool {
         self.there.contains(user)
     }
 
-    /// Makes the account where there is none yet. Steps before may make it, but fail.
+    /// The step that creates the account, unless it exists. It is repeated even if an earlier step creates it, because that step
+    /// may fail.
     pub fn make(&mut self, words: &Words, login: &Login) -> Option<Step> {
         if self.is_there(&login.user) {
             return None;
@@ -38,10 +39,10 @@ impl Known {
     }
 }
 
-/// Paths that somebody uses and that are taken by force.
+/// Paths that are in use but are opened anyway because of --force.
 pub(super) type Forced = BTreeSet<String>;
 
-/// The steps that make `target` as `tid`.
+/// The steps that create `target` with the ID `tid`.
 pub(super) fn add(
     words: &Words,
     target: &TargetConf,
@@ -53,7 +54,7 @@ pub(super) fn add(
         Step::remark(format!("# Adding target: {}", target.name)),
         words.new_target(tid, &target.name).at(&target.at),
     ];
-    // Names in ASCII order, as perl's sort gives them: capitals come first.
+    // The names are in ASCII order, like Perl's sort, so capitals come first.
     let (protocol, others): (Vec<_>, Vec<_>) =
         target.keys.iter().partition(|(name, _)| name.starts_with(|c: char| c.is_ascii_uppercase()));
     let set = |name: &str, v: &Value| words.target_parameter(tid, name, &v.text).at(&v.at);
@@ -79,7 +80,7 @@ pub(super) fn add(
     steps
 }
 
-/// Makes the account where there is none yet, and binds it.
+/// The steps that create the account if necessary, and bind it.
 pub(super) fn account(
     words: &Words,
     login: &Login,
@@ -95,7 +96,7 @@ pub(super) fn account(
     steps
 }
 
-/// The steps that make a unit.
+/// The steps that create a LUN.
 pub(super) fn unit(words: &Words, store: &StoreConf, tid: i32, forced: &Forced) -> Vec<Step> {
     let forced = forced.contains(&store.path);
     let text = |v: &'_ Option<Value>| v.as_ref().map(|v| v.text.clone());

@@ -1,4 +1,4 @@
-//! From a plan to what became of it: as one change where the daemon can do that, else step by step.
+//! Executes a plan: as one atomic change if the daemon supports that, and otherwise step by step.
 
 use target_control::Control;
 use target_control::batch::{Batch, BatchDone, Excluded, Failed};
@@ -15,14 +15,14 @@ use super::step::Step;
 use super::{Run, Stop, error_text};
 use crate::tgtadm::EINVAL;
 
-/// Bytes of one batch, about: what is more goes as another one.
+/// Approximate maximum size of one batch. A larger plan is split.
 const BATCH_BYTES: usize = base::limits::MANAGEMENT_BATCH_MAX / 2;
 
-/// Files that a group of steps needed and that were not there.
+/// The backing files that were created for a group of steps.
 type Made = Vec<String>;
 
 impl Run<'_, '_> {
-    /// The exit code; none where the daemon was changed by somebody else meanwhile, and the plan has to be made anew.
+    /// Returns the exit code, or `None` if someone else changed the daemon in the meantime and the plan must be rebuilt.
     pub(super) fn carry_out(
         &mut self,
         plan: &Plan,
@@ -51,7 +51,7 @@ impl Run<'_, '_> {
         Ok(Some(if failed { EINVAL } else { i32::from(!plan.problems.is_empty()) }))
     }
 
-    /// Tries the plan on a copy of what the daemon has, as far as it tells. True: something failed.
+    /// Tries the plan on a copy of the daemon's state, if the daemon reports it. Returns true if something failed.
     fn rehearse(&mut self, plan: &Plan, current: &Current) -> bool {
         if current.way == Way::Stock {
             return false;
@@ -77,7 +77,8 @@ impl Run<'_, '_> {
         failed.iter().any(Option::is_some)
     }
 
-    /// One change, or a few where it is a large one. True: something failed; none: somebody was faster.
+    /// Sends the plan as one batch, or as several if it is large. Returns whether something failed, or `None` if the plan is
+    /// stale.
     fn at_once(&mut self, plan: &Plan, current: &Current, forced: &mut Forced) -> Result<Option<bool>, Stop> {
         let mut seen = current.revision;
         let (mut out_of_date, mut failures, mut excluded) = (false, Vec::new(), Vec::new());
@@ -92,7 +93,7 @@ impl Run<'_, '_> {
                 }
             }
             let part: Vec<&Group> = ready.iter().map(|(group, _)| *group).collect();
-            // Without an answer the files stay: the daemon may yet open them.
+            // If no reply arrives, keep the files, because the daemon may still open them.
             let done = self.send(&part, plan, seen)?;
             out_of_date |= done.met != seen && done.failed.iter().any(Option::is_some);
             seen = done.revision;
@@ -101,7 +102,7 @@ impl Run<'_, '_> {
             for ((group, made), failed) in ready.iter().zip(done.failed) {
                 let Some(failed) = failed else { continue };
                 remove_files(made);
-                // With --force it is taken all the same, and the daemon has to be told.
+                // With --force, plan again and tell the daemon to open the path even though it is in use.
                 let path = self.options.force.then(|| opened(group, failed.request)).flatten();
                 out_of_date |= path.is_some_and(|path| forced.insert(path.to_owned()));
                 failures.push((*group, self.refused(group, &failed)));
@@ -151,7 +152,7 @@ impl Run<'_, '_> {
         self.terminal.complain(&text);
     }
 
-    /// Each group until its first error. True: there was one.
+    /// Runs each group up to its first error. Returns true if there was an error.
     fn step_by_step(&mut self, groups: &[Group]) -> bool {
         let mut failed = false;
         for group in groups {
@@ -163,12 +164,12 @@ impl Run<'_, '_> {
                 };
                 stop.print(self.terminal);
                 failed = true;
-                // What goes on without an account or a rule might be open to everybody.
+                // Continuing without an account or a rule could leave the target open to everyone.
                 let guards = step.request.as_ref().is_none_or(|r| r.mode != Mode::Device.to_wire());
                 if self.ignore_errors && !guards {
                     continue;
                 }
-                // Only what this call made: somebody else may have the number.
+                // Delete only a target that this call created, because the ID may belong to someone else.
                 if let Some(tid) = made {
                     self.take_back_target(tid, &group.what);
                 }
@@ -215,19 +216,19 @@ fn requests(groups: &[&Group]) -> Vec<Vec<Request>> {
     groups.iter().map(|g| g.steps.iter().filter_map(|s| s.request.clone()).collect()).collect()
 }
 
-/// The step whose request is that of this number.
+/// The step that contains the group's request with this index.
 fn asked(group: &Group, request: usize) -> Option<&Step> {
     group.steps.iter().filter(|s| s.request.is_some()).nth(request)
 }
 
-/// The medium that the request was to open.
+/// The backing store that the request tried to open.
 fn opened(group: &Group, request: usize) -> Option<&str> {
     asked(group, request)?.request.as_ref()?.payload.strip_prefix("path=")?.split(',').next()
 }
 
-/// As many groups at a time as fit into one request.
+/// Splits the groups into chunks that each fit into one request.
 fn parts<'a>(groups: &'a [&'a Group]) -> Vec<&'a [&'a Group]> {
-    // A request's fields take less than this beside its payload.
+    // An upper bound on the size of a request's fields, excluding the payload.
     const FIELDS: usize = 160;
     let bytes = |group: &Group| {
         let payloads = group.steps.iter().filter_map(|s| s.request.as_ref());
@@ -262,14 +263,14 @@ fn make_files(group: &Group) -> Result<Made, Stop> {
     Ok(made)
 }
 
-/// Takes back what was made for nothing, but for files that another target or another daemon has by now.
+/// Removes the files that were created for a failed group, unless another target or daemon now uses them.
 fn remove_files(made: &Made) {
     if made.is_empty() {
         return;
     }
     let users = OpenFiles::look(&[]);
     for path in made.iter().filter(|path| users.of(path).is_none()) {
-        // One that stays is empty.
+        // If removal fails, only an empty file is left.
         let _ = std::fs::remove_file(path);
     }
 }

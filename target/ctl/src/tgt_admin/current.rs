@@ -1,4 +1,4 @@
-//! What a daemon has now: of ours everything, of a stock tgtd what its texts say.
+//! Reads a daemon's current state: all of it from Plinth, and whatever its text output shows from a stock tgtd.
 
 use std::collections::BTreeMap;
 
@@ -10,17 +10,17 @@ use target_control::{Inspected, SavedAcl, SavedBindings, SavedLun, SavedState, S
 use super::link::{ControlPlane, Failure};
 use crate::tgtadm::EINVAL;
 
-/// In the place of a target's name (which it cannot be): no units are needed.
+/// An invalid target name, used to request the state without any LUNs.
 pub(super) const NO_UNITS: &str = "/";
 
-/// How a daemon is changed.
+/// How changes are sent to a daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Way {
-    /// Many steps are one change.
+    /// Many steps are applied as one change.
     Batch,
-    /// Step by step. The daemon is of our first release: it tells everything, secrets as well.
+    /// Step by step. The daemon is Plinth's first release, which reports its whole state, including secrets.
     Steps,
-    /// Step by step. The daemon is a stock tgtd: what is known is what its texts say.
+    /// Step by step. The daemon is a stock tgtd, so only its text output is known.
     Stock,
 }
 
@@ -29,18 +29,18 @@ pub(super) enum Way {
 pub(super) struct Current {
     pub saved: SavedState,
     pub way: Way,
-    /// Sessions by target id.
+    /// The number of sessions by target ID.
     pub sessions: BTreeMap<i32, usize>,
-    /// The revision that this is.
+    /// The revision of this state.
     pub revision: u64,
-    /// The daemon keeps what is configured for its next start.
+    /// Whether the daemon persists its configuration.
     pub persistent: bool,
-    /// The daemon's process, where it says so.
+    /// The daemon's process ID, if it reports one.
     pub pid: Option<u32>,
 }
 
 impl Current {
-    /// What the daemon has; units of the target called `name` alone, where there is one.
+    /// Fetches the daemon's state. If `name` is given, only that target's LUNs are included.
     pub fn get(link: &dyn ControlPlane, name: Option<&str>) -> Result<Current, Failure> {
         let ask = |verb: &str| {
             let request = Request { payload: verb.to_owned(), ..Request::new(Mode::Plinth, Op::Plinth) };
@@ -96,7 +96,7 @@ fn text(link: &dyn ControlPlane, mode: Mode, op: Op, payload: &str) -> Result<St
     }
 }
 
-/// `Target N: name` and the lines below it.
+/// Splits the output into `Target N: name` headers and the lines below each.
 fn blocks(shown: &str) -> Vec<(&str, Vec<&str>)> {
     let mut blocks: Vec<(&str, Vec<&str>)> = Vec::new();
     for line in shown.lines() {
@@ -108,8 +108,8 @@ fn blocks(shown: &str) -> Vec<(&str, Vec<&str>)> {
     blocks
 }
 
-/// The targets in the text of `tgtadm --mode target --op show`. Each comes with the numbers and kinds of its units that are no disks
-/// of a kind that there is here, and without these units.
+/// Parses the output of `tgtadm --mode target --op show`. LUNs with an unsupported device or backing store type are removed from
+/// each target, and returned alongside it with their numbers and types.
 pub fn shown_targets(shown: &str) -> Vec<(SavedTarget, Vec<(u64, String)>)> {
     let one = |(head, lines): (&str, Vec<&str>)| {
         let (mut target, mut strange, mut lun) = (target(head, &lines)?, Vec::new(), 0);
@@ -157,7 +157,7 @@ fn bindings<'a>(lines: impl Iterator<Item = &'a str>) -> SavedBindings {
     bindings
 }
 
-/// The lines of a section, up to the next one of its depth.
+/// The lines of a section, up to the next section of the same depth.
 fn section<'a>(lines: &[&'a str], title: &str) -> Vec<&'a str> {
     let begin = lines.iter().position(|l| l.trim() == title).map_or(lines.len(), |n| n + 1);
     let inner = lines.iter().skip(begin).take_while(|l| l.starts_with("        "));
@@ -217,7 +217,7 @@ fn luns(lines: &[&str]) -> Vec<SavedLun> {
     luns
 }
 
-/// What a stock daemon does not tell is as it is made.
+/// A LUN with the defaults for everything that a stock daemon does not report.
 fn unknown_unit(lun: u64) -> SavedLun {
     SavedLun(LunSpec { scsi_id_given: true, scsi_sn_given: true, ..LunSpec::new(lun, DeviceType::Disk) })
 }

@@ -1,4 +1,4 @@
-//! Backing devices as the machine sees them: whether they are there, who uses them, and what a SCSI disk says of itself.
+//! Inspects backing devices on this host: whether they exist, whether they are in use, and a SCSI disk's identity.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
@@ -7,9 +7,9 @@ use std::path::Path;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
-/// Why a device cannot back a unit. None: it can, or only the daemon can tell.
+/// Why a device cannot back a LUN. `None` if it can, or if only the daemon can tell.
 pub(super) fn obstacle(path: &str) -> Option<String> {
-    // The daemon has devices of its own below /dev that the machine does not know.
+    // The daemon has its own devices under /dev that the host does not know.
     match fs::metadata(path) {
         Err(_) if path.starts_with("/dev/") => None,
         Err(e) => Some(format!("{path}: {}", plain(&e))),
@@ -21,7 +21,7 @@ pub(super) fn obstacle(path: &str) -> Option<String> {
     }
 }
 
-/// Makes a sparse file, unless there is something of that name already. True: it was made.
+/// Creates a sparse file, unless the path already exists. Returns true if it was created.
 pub(super) fn create(path: &str, bytes: u64) -> Result<bool, String> {
     let failed = |e: std::io::Error| format!("{path} cannot be made: {}", plain(&e));
     if let Some(dir) = Path::new(path).parent() {
@@ -41,7 +41,7 @@ fn plain(e: &std::io::Error) -> String {
     e.to_string().split(" (os error").next().unwrap_or_default().to_owned()
 }
 
-/// Whether the system itself uses the device: mounted, swap, part of another device.
+/// Whether the system uses the device: it is mounted, used as swap, or part of another device.
 pub(super) fn is_held(path: &str) -> bool {
     let is_device = fs::metadata(path).is_ok_and(|meta| meta.file_type().is_block_device());
     let exclusive = OFlags::EXCL.bits().cast_signed();
@@ -49,7 +49,7 @@ pub(super) fn is_held(path: &str) -> bool {
     is_device && open().is_err_and(|e| e.raw_os_error() == Some(Errno::BUSY.raw_os_error()))
 }
 
-/// What `direct-store` passes on from the disk to the unit.
+/// The properties that `direct-store` copies from the disk to the LUN.
 #[derive(Debug, Default)]
 pub(super) struct DirectStore {
     pub block_size: Option<String>,
@@ -57,7 +57,7 @@ pub(super) struct DirectStore {
 }
 
 impl DirectStore {
-    /// Reads what the kernel knows of a disk. A file has nothing to say.
+    /// Reads a disk's properties from the kernel. A regular file has none.
     pub fn ask(path: &str) -> DirectStore {
         let device = fs::canonicalize(path).ok();
         let name = device.as_deref().filter(|p| p.starts_with("/dev")).and_then(Path::file_name);
