@@ -31,8 +31,8 @@ const GRAMMAR: Grammar = Grammar {
 
 const MEGABYTE: u64 = 1 << 20;
 
-/// Why the command ends early: what to print, whether to point at --help, exit code. tgtimg prints what is wrong with a
-/// size (exit code 3) to standard output.
+/// An early exit: the message, whether to point to --help, and the exit code. tgtimg prints size errors (exit code 3) to standard
+/// output.
 struct Stop(String, bool, i32);
 
 const SIZE: i32 = 3;
@@ -170,7 +170,7 @@ fn create(path: &str, bytes: u64, thin: bool) -> Result<String, Stop> {
         .open(path)
         .map_err(|e| Stop::failure("Failed creating file", &e, 2))?;
     if let Err(stop) = grow(&file, 0, bytes, thin) {
-        // Nothing but this command has seen the file yet.
+        // Only this command has seen the file so far.
         let _ = std::fs::remove_file(path);
         return Err(stop);
     }
@@ -188,7 +188,7 @@ fn resize(path: &str, bytes: u64, thin: bool) -> Result<String, Stop> {
         let text = format!("{path} has {} megabytes; a disk only grows", old.div_ceil(MEGABYTE));
         return Err(Stop::misuse(text));
     }
-    // A file with holes was made thin, and is to stay so.
+    // A file with holes was created thin, and stays thin.
     let thin = thin || meta.blocks() * 512 < old;
     grow(&file, old, bytes, thin)?;
     Ok(format!("Resized DISK image file : {path}\n"))

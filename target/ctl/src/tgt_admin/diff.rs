@@ -1,5 +1,5 @@
-//! From one state of a target to another: the steps between them. Units that are the same in both are not touched, and what
-//! can be changed in place is.
+//! Computes the steps that change a target from one state to another. Unchanged LUNs are not touched, and changes are made in
+//! place if possible.
 
 use std::collections::BTreeMap;
 
@@ -11,20 +11,20 @@ use target_control::{SavedAcl, SavedBindings, SavedLun, SavedTarget, reach};
 
 use super::step::{Step, Words};
 
-/// From one state of a target to another.
+/// The difference between two states of a target.
 #[derive(Debug, Default)]
 pub(super) struct Diff {
-    /// Units that go, and units that are changed in place.
+    /// The steps that delete LUNs or change them in place.
     pub units: Vec<Step>,
-    /// Units to make, by number: new ones, and those that only a new one can become.
+    /// The numbers of the LUNs to create: new ones, and those that can only be changed by recreating them.
     pub opened: Vec<u64>,
-    /// Who may log in, and how.
+    /// The steps that control who may log in, and how.
     pub guards: Vec<Step>,
-    /// Initiators lose a unit.
+    /// Whether initiators lose a LUN.
     pub disturbs: bool,
 }
 
-/// The steps that lead from `old` to `new`, but for units to be made.
+/// The steps from `old` to `new`, except those that create LUNs.
 pub(super) fn target(words: &Words, old: &SavedTarget, new: &SavedTarget) -> Diff {
     let mut diff = Diff::default();
     let tid = new.tid;
@@ -33,7 +33,7 @@ pub(super) fn target(words: &Words, old: &SavedTarget, new: &SavedTarget) -> Dif
     for SavedLun(spec) in &old.luns {
         let wanted = unit(new, spec.lun);
         match wanted.as_ref().and_then(|wanted| changes(spec, wanted)) {
-            // The controller comes and goes with its target.
+            // The controller is created and deleted with its target.
             None if spec.lun == 0 => {}
             Some(changes) => {
                 let set = |(name, value): (&str, String)| words.lun_parameter(tid, spec.lun, name, &value);
@@ -56,7 +56,7 @@ pub(super) fn target(words: &Words, old: &SavedTarget, new: &SavedTarget) -> Dif
 
 fn bindings(words: &Words, tid: i32, from: &SavedBindings, to: &SavedBindings, steps: &mut Vec<Step>) {
     let tid = Some(tid);
-    // First the new ones: a target without any account is open to everybody.
+    // Bind the new accounts first, because a target without any account is open to everyone.
     for user in to.incoming.iter().filter(|u| !from.incoming.contains(u)) {
         steps.push(words.account(true, tid, user, false));
     }
@@ -69,8 +69,8 @@ fn bindings(words: &Words, tid: i32, from: &SavedBindings, to: &SavedBindings, s
     }
 }
 
-/// Rules come before others go, so that nobody is locked out in between; but a kind of rules that was not there
-/// narrows what is admitted, so names come first.
+/// Adds rules before removing others, so that nobody is locked out in between. Names are added first, because the first rule of a
+/// new kind narrows access.
 fn rules(words: &Words, tid: i32, old: &SavedAcl, new: &SavedAcl, steps: &mut Vec<Step>) {
     let kinds = [(true, &old.names, &new.names), (false, &old.addresses, &new.addresses)];
     for (by_name, old, new) in kinds {
@@ -81,7 +81,7 @@ fn rules(words: &Words, tid: i32, old: &SavedAcl, new: &SavedAcl, steps: &mut Ve
     }
 }
 
-/// Parameters that have another value. One that is no longer given gets tgt's default.
+/// Sets the parameters that changed. A parameter that is no longer given reverts to tgt's default.
 fn parameters(words: &Words, old: &SavedTarget, new: &SavedTarget, steps: &mut Vec<Step>) {
     let tid = new.tid;
     let mut set = |name: &str, value: &str| steps.push(words.target_parameter(tid, name, value));
@@ -133,9 +133,9 @@ fn parameters(words: &Words, old: &SavedTarget, new: &SavedTarget, steps: &mut V
     }
 }
 
-/// The parameters that make `to` of `from`. None: only a new unit can become `to`.
+/// The parameter changes that turn `from` into `to`. `None` if the LUN must be recreated.
 fn changes(from: &LunSpec, to: &LunSpec) -> Option<Vec<(&'static str, String)>> {
-    // Whether it was taken from somebody does not matter any more.
+    // Ignore allow-in-use, which only matters when the device is opened.
     let bsopts = |s: &LunSpec| {
         let words = s.bsopts.iter().flat_map(|o| o.split(':')).filter(|o| *o != ALLOW_IN_USE);
         words.map(str::to_owned).collect::<Vec<_>>()
@@ -157,7 +157,7 @@ fn changes(from: &LunSpec, to: &LunSpec) -> Option<Vec<(&'static str, String)>> 
         }
     }
     out.extend(identities(from, to)?);
-    // First those that a new unit takes from its device.
+    // Start with the parameters that a new LUN takes from its device.
     let plain = LunSpec::new(to.lun, to.device_type);
     let others = LUN_PARAMETERS.iter().filter(|p| !IDENTITIES.contains(&p.name));
     let (first, rest): (Vec<_>, Vec<_>) = others.partition(|p| p.text(&plain).is_none());
@@ -174,11 +174,11 @@ fn changes(from: &LunSpec, to: &LunSpec) -> Option<Vec<(&'static str, String)>> 
     Some(out)
 }
 
-/// Parameters that hang together.
+/// Parameters that depend on each other.
 const IDENTITIES: [&str; 2] = ["scsi_id", "scsi_sn"];
 
-/// What gives `from` the serial number and SCSI id of `to`. One that was made up is as good as the same one given, as
-/// long as a serial number that changes does not take a made up id with it.
+/// The changes that give `from` the serial number and SCSI ID of `to`. A generated value counts as equal to the same explicit
+/// value, unless a change of the serial number would regenerate the ID.
 fn identities(from: &LunSpec, to: &LunSpec) -> Option<Vec<(&'static str, String)>> {
     if (from.scsi_sn_given && !to.scsi_sn_given) || (from.scsi_id_given && !to.scsi_id_given) {
         return None;

@@ -1,4 +1,4 @@
-//! `--dump`: a configuration file that makes the daemon's state again, passwords and serial numbers included.
+//! `--dump`: writes a configuration file that recreates the daemon's state, including passwords and serial numbers.
 
 use std::fmt::Write;
 
@@ -9,7 +9,7 @@ use target_control::{SavedLun, SavedState, SavedTarget};
 
 use super::current::{Current, Way};
 
-/// The text. Of a stock daemon what can be known; passwords are marked.
+/// Builds the file. For a stock daemon it contains only what can be known, with placeholders for passwords.
 pub(super) fn dump(current: &Current) -> String {
     let mut out = String::from("default-driver iscsi\n\n");
     let (saved, exact) = (&current.saved, current.way != Way::Stock);
@@ -27,7 +27,7 @@ pub(super) fn dump(current: &Current) -> String {
     out
 }
 
-/// A value that is read back as it is.
+/// Quotes a value so that it is parsed back unchanged.
 pub fn quoted(value: &str) -> String {
     let mut out = String::from("\"");
     for c in value.chars() {
@@ -42,7 +42,7 @@ pub fn quoted(value: &str) -> String {
 fn login(saved: &SavedState, user: &str) -> String {
     let password = saved.accounts.iter().find(|a| a.user == user).map_or("", |a| a.password.0.as_str());
     let password = if password.is_empty() { "PLEASE_CORRECT_THE_PASSWORD" } else { password };
-    // Such a password stands in the account line alone.
+    // A password with whitespace appears only in the account line.
     if password.contains(char::is_whitespace) { quoted(user) } else { quoted(&format!("{user} {password}")) }
 }
 
@@ -61,7 +61,7 @@ fn globals(out: &mut String, saved: &SavedState) {
         let tag = if p.tag == 1 { String::new() } else { format!(",{}", p.tag) };
         let _ = writeln!(out, "portal {}{tag}", p.address);
     }
-    // Every account, since the order and those that nobody is bound to count as well.
+    // List every account, to preserve their order and the unbound ones.
     for a in saved.accounts.iter().rev() {
         let _ = writeln!(out, "account {}", quoted(&format!("{} {}", a.user, a.password.0)));
     }
@@ -98,7 +98,7 @@ fn target(out: &mut String, t: &SavedTarget, saved: &SavedState, exact: bool) {
         line("state", "offline");
     }
     if t.bindings.required {
-        // Its last account was deleted, which must not open it to everybody.
+        // The target's last account was deleted, which must not open it to everyone.
         line("AuthMethod", "CHAP");
     }
     for user in &t.bindings.incoming {
@@ -154,7 +154,7 @@ fn unit_options(out: &mut String, parameters: &[LunParameter], spec: &LunSpec, e
         let Some(value) = parameter.text(spec) else { continue };
         match parameter.kind {
             Kind::Text(_) | Kind::Name(_) => line(parameter.name, &quoted(&value)),
-            // Without a medium there is nothing to be online.
+            // A LUN without a medium cannot be online.
             Kind::Flag if parameter.name == "online" && spec.path.is_none() => {}
             Kind::Flag => line(parameter.name, &value),
             Kind::Number(_) | Kind::Rate | Kind::Bytes => {

@@ -1,4 +1,4 @@
-//! targets.conf and what it includes, from the machine's file systems.
+//! Reads targets.conf and its includes from the host's file systems.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use base::Root;
 use target_control::config::{BYTES_MAX, Files};
 
-/// The machine's files. Absolute paths of includes are taken from the configuration root.
+/// The host's files. Absolute include paths are resolved against the configuration root.
 #[derive(Clone, Debug)]
 pub struct SystemFiles(pub Root);
 

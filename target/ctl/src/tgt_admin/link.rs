@@ -1,4 +1,4 @@
-//! The way to a daemon's control plane: over the management socket, or by a call into a daemon of this process.
+//! The connection to a daemon's control plane: the management socket, or direct calls into a daemon in this process.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
@@ -11,16 +11,16 @@ use target_daemon::tgtd;
 
 use crate::tgtadm::EINVAL;
 
-/// Why there is no answer: what to print, and the exit code.
+/// A failure to get a reply: the message to print, and the exit code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Failure {
     pub text: String,
     pub code: i32,
 }
 
-/// Takes requests, as tgtadm sends them.
+/// Accepts requests in the form that tgtadm sends.
 pub(super) trait ControlPlane {
-    /// The daemon's answer.
+    /// Sends a request and returns the daemon's reply.
     fn ask(&self, request: &Request) -> Result<Answer, Failure>;
 
     /// The daemon's management socket.
@@ -28,7 +28,7 @@ pub(super) trait ControlPlane {
 }
 
 impl dyn ControlPlane {
-    /// Keeps other calls of tgt-admin waiting until it is dropped.
+    /// Takes a lock that blocks other tgt-admin invocations until the file is dropped.
     pub fn alone(&self) -> Result<File, Failure> {
         let mut path = self.socket().to_owned().into_os_string();
         path.push(".admin");
@@ -44,7 +44,7 @@ impl dyn ControlPlane {
     }
 }
 
-/// The management socket of a daemon, of ours or a stock one.
+/// The management socket of a Plinth daemon or a stock tgtd.
 #[derive(Clone, Debug)]
 pub(super) struct Link {
     pub socket: PathBuf,

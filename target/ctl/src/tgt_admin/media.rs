@@ -1,4 +1,4 @@
-//! Whether files and devices can back the units that a plan makes.
+//! Checks whether files and devices can back the LUNs that a plan creates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,17 +10,17 @@ use super::add::Forced;
 use super::current::{Current, Way};
 use super::devices;
 
-/// What is known of media while a plan is made.
+/// What is known about backing stores during planning.
 pub(super) struct Media<'a> {
     current: &'a Current,
     force: bool,
-    /// In use by the daemon, which will let go of them.
+    /// Paths that the daemon uses now but will release.
     spared: BTreeSet<String>,
-    /// By path, where the unit stands that has it.
+    /// For each path, the location of the LUN that uses it.
     taken: BTreeMap<String, String>,
-    /// Looked at when the first unit is to be made.
+    /// The files that processes have open. Scanned when the first LUN is to be created.
     users: Option<OpenFiles>,
-    /// In use, and taken all the same.
+    /// Paths that are in use but are opened anyway.
     pub forced: Forced,
 }
 
@@ -30,12 +30,12 @@ impl<'a> Media<'a> {
         Media { current, force, spared: BTreeSet::new(), taken: BTreeMap::new(), users: None, forced }
     }
 
-    /// The daemon will let go of this target's.
+    /// Records that the daemon will release this target's backing stores.
     pub fn spare(&mut self, target: &SavedTarget) {
         self.spared.extend(target.luns.iter().filter_map(|l| l.0.path.clone()));
     }
 
-    /// Why the unit cannot be made.
+    /// Why the LUN cannot be created, if there is a reason.
     pub fn problem(&mut self, store: &StoreConf) -> Option<String> {
         if !store.is_file() {
             let is_null = store.bs_type.as_ref().is_some_and(|v| v.text == "null");
@@ -62,7 +62,7 @@ impl<'a> Media<'a> {
         ))
     }
 
-    /// Who uses the medium, but for a daemon of ours: that knows best whether one of its units has it.
+    /// Who uses the backing store. Plinth's own daemon is excluded, because it knows best whether one of its LUNs has the path.
     fn stranger(&mut self, path: &str) -> Option<String> {
         let asks_itself = self.current.way == Way::Batch;
         if self.spared.contains(path) {

@@ -1,9 +1,9 @@
-//! `tgt-admin`: brings a daemon to what targets.conf says, and back.
+//! `tgt-admin`: applies targets.conf to a daemon, and dumps a daemon's state as targets.conf.
 //!
-//! The daemon may be one of ours or a stock tgtd. Nothing is asked of it before the configuration was read and the devices
-//! were looked at. A plan has a group of steps for each target, which stands or falls by itself: what cannot be done is
-//! named, and the rest is done. A daemon of ours takes all of it as one change, so that no login ever finds half of one; an
-//! update is a difference, and what is equal is not touched.
+//! The daemon may be Plinth or a stock tgtd. No change is requested until the configuration has been read and the devices have
+//! been checked. A plan has one group of steps per target, and each group succeeds or fails independently: what cannot be done is
+//! reported, and the rest is done. A Plinth daemon applies the whole plan atomically, so no login sees a partial change. An
+//! update applies only the differences.
 
 mod add;
 mod carry_out;
@@ -38,9 +38,9 @@ use plan::{Plan, Planner, Scope};
 use step::Words;
 
 const CONF: &str = "/etc/tgt/targets.conf";
-/// What tgt's service scripts give for "no targets at all".
+/// The configuration file that tgt's service scripts pass to mean "no targets at all".
 const NOTHING: &str = "/dev/null";
-/// How often a plan is made anew since somebody changed what it stood on. Each time somebody got on.
+/// Maximum number of plans when concurrent changes keep making them stale. Each retry means that another caller made progress.
 const PLANS_MAX: usize = 100;
 
 /// Runs the command line `args`.
@@ -69,13 +69,13 @@ pub fn run(args: &[String], terminal: &mut Terminal<'_>) -> i32 {
     finish(options, conf, None, terminal)
 }
 
-/// Brings a daemon of this process to what targets.conf says, as `tgt-admin --update ALL` does with any daemon.
+/// Applies targets.conf to a daemon in this process, as `tgt-admin --update ALL` does for any daemon.
 pub fn update(daemon: tgtd::Handle, terminal: &mut Terminal<'_>) -> i32 {
     let conf = terminal.root.join(CONF);
     finish(Options::new(Action::Update("ALL".into())), conf, Some(Box::new(daemon)), terminal)
 }
 
-/// `link` None: the daemon behind the management socket.
+/// Runs the action. If `link` is `None`, uses the daemon's management socket.
 fn finish(
     options: Options,
     conf: PathBuf,
@@ -88,7 +88,7 @@ fn finish(
     }
 }
 
-/// The command ends: what to print where, and the exit code.
+/// An early exit: the text for each output stream, and the exit code.
 #[derive(Debug)]
 struct Stop {
     out: String,
@@ -131,7 +131,7 @@ struct Run<'a, 'b> {
 }
 
 impl<'a, 'b> Run<'a, 'b> {
-    /// Reads the configuration where it is needed; it may name the control port.
+    /// Reads the configuration if the action needs it. The configuration may name the control port.
     fn prepare(
         options: Options,
         conf: PathBuf,
@@ -220,13 +220,13 @@ impl<'a, 'b> Run<'a, 'b> {
             && rustix::fs::fstat(&stdout)
                 .is_ok_and(|stat| rustix::fs::FileType::from_raw_mode(stat.st_mode).is_file());
         if is_file {
-            // There are passwords in it.
+            // The dump contains passwords.
             rustix::fs::fchmod(&stdout, rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR)
                 .map_err(|e| Stop::err(format!("tgt-admin: cannot make the dump private: {e}"), 1))?;
         }
         self.terminal.print(&dump::dump(&current));
         if is_file {
-            // Some file systems find out late that they are full.
+            // Some file systems report a lack of free space only late.
             let _ = self.terminal.out.flush();
             rustix::fs::fsync(&stdout)
                 .map_err(|e| Stop::err(format!("tgt-admin: the dump is not whole: {e}"), 1))?;
@@ -234,7 +234,7 @@ impl<'a, 'b> Run<'a, 'b> {
         Ok(0)
     }
 
-    /// Makes a plan for the daemon as it is, and carries it out; again where somebody changed the daemon meanwhile.
+    /// Plans against the daemon's current state and executes the plan. Retries if the daemon was changed in the meantime.
     fn bring(&mut self, only: Option<&str>, make: impl Fn(&Planner<'_>) -> Plan) -> Result<i32, Stop> {
         let conf = self.loaded.as_ref().map_or_else(TargetsConf::default, |l| l.conf.clone());
         let mut forced = Forced::new();
@@ -244,7 +244,7 @@ impl<'a, 'b> Run<'a, 'b> {
             let (words, force, clears) = (&self.words, self.options.force, self.clears());
             let planner = Planner { words, conf: &conf, current: &current, force, clears, forced: &forced };
             let plan = make(&planner);
-            // Another call may be about to change what is there, or to give up a file that it has just made.
+            // Another invocation may be about to change the state, or to remove a file that it has just created.
             let alone_only = current.way != Way::Batch || plan.makes_files() || !plan.problems.is_empty();
             if alone_only && alone.is_none() {
                 alone = Some(self.link.alone()?);
@@ -272,9 +272,9 @@ impl<'a, 'b> Run<'a, 'b> {
         Ok(code)
     }
 
-    /// Whether an exit code that is not 0 takes targets away: systemd ends a service whose ExecStartPost fails.
+    /// Whether a non-zero exit code would take targets down. systemd stops a service whose ExecStartPost fails.
     fn ends_the_daemon(&self) -> Result<bool, Stop> {
-        // The daemon for which systemd runs this command, as a step of its service.
+        // systemd sets this to the daemon's PID when it runs this command as a step of the service.
         let main = self.terminal.variable("MAINPID").and_then(|pid| pid.parse::<u32>().ok());
         let Some(main) = main else { return Ok(false) };
         let current = Current::get(&*self.link, Some(NO_UNITS))?;

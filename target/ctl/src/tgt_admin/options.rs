@@ -1,6 +1,7 @@
-//! tgt-admin's options, as perl's Getopt::Long reads them: one dash or two, unique prefixes, `=` or the next word.
+//! tgt-admin's options, parsed like Perl's Getopt::Long: one or two dashes, unique prefixes, and values after `=` or in the next
+//! word.
 
-/// What to do.
+/// The requested action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Execute,
@@ -14,7 +15,7 @@ pub(super) enum Action {
     None,
 }
 
-/// What the command line says.
+/// The parsed command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Options {
     pub action: Action,
@@ -40,7 +41,7 @@ const SHORT: [(&str, &str); 8] = [
 ];
 
 impl Options {
-    /// That and nothing else.
+    /// The given action with no other options.
     pub fn new(action: Action) -> Self {
         Options {
             action,
@@ -53,7 +54,7 @@ impl Options {
         }
     }
 
-    /// Reads the arguments after the program's name. The error is what perl prints.
+    /// Parses the arguments after the program's name. The error is the message that Perl would print.
     pub fn read(args: &[String]) -> Result<Self, String> {
         let mut values: Vec<(&'static str, String)> = Vec::new();
         let mut args_left = args.iter();
@@ -166,7 +167,7 @@ This tool configures tgt targets.
     )
 }
 
-/// What `--delete help` and the like print.
+/// The text that `--delete help` and similar options print.
 pub(super) fn help_of(action: &str) -> String {
     let note = match action {
         "delete" => {

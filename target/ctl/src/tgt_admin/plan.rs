@@ -1,4 +1,4 @@
-//! What to do to bring a daemon to what the configuration says: a group of steps for each thing that can fail by itself.
+//! Plans how to bring a daemon in line with the configuration, with one group of steps for each item that can fail independently.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -14,27 +14,27 @@ use super::diff;
 use super::media::Media;
 use super::step::{Step, Words};
 
-/// Steps that stand or fall together.
+/// Steps that succeed or fail together.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Group {
-    /// What they are about, for people; empty: nothing that has a name.
+    /// The subject of the steps, for messages. Empty if it has no name.
     pub what: String,
     pub steps: Vec<Step>,
 }
 
-/// What to do, and what cannot be done.
+/// The steps to run, and the problems that prevent others.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Plan {
     pub groups: Vec<Group>,
-    /// What cannot be done, and why. It is left as it is.
+    /// What cannot be done, and why. The affected objects are left unchanged.
     pub problems: Vec<String>,
     /// Targets that targets.conf names.
     pub listed: Vec<String>,
-    /// Of these, sessions end whose initiators may not log in any more.
+    /// Whether to end the listed targets' sessions whose initiators may no longer log in.
     pub ends_excluded: bool,
 }
 
-/// Which targets an update is about.
+/// The targets that an update applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
     All,
@@ -71,14 +71,14 @@ pub(super) struct Planner<'a> {
     pub conf: &'a TargetsConf,
     pub current: &'a Current,
     pub force: bool,
-    /// The configuration is /dev/null, which is tgt's word for "no targets at all".
+    /// The configuration is /dev/null, which in tgt means "no targets at all".
     pub clears: bool,
-    /// What --force takes although it is in use, as far as that was found out already.
+    /// The in-use paths found so far that --force opens anyway.
     pub forced: &'a Forced,
 }
 
 impl Planner<'_> {
-    /// `--execute`: what is missing is made, what is not in the configuration any more goes, what is there is left as it is.
+    /// `--execute`: creates what is missing, removes what is no longer configured, and leaves existing targets unchanged.
     pub fn execute(&self) -> Plan {
         let mut plan = self.begin(&Scope::All);
         let mut known = Known::of(self.current);
@@ -98,14 +98,14 @@ impl Planner<'_> {
             self.take(&target.name, made, &mut plan);
         }
         plan.remark("");
-        // As with tgt, a file without any target says nothing about those that are there.
+        // As in tgt, a file without any target leaves the existing targets alone.
         if !(self.conf.targets.is_empty() && self.conf.refused.is_empty()) {
             self.remove_unnamed(&Scope::All, &mut plan);
         }
         plan
     }
 
-    /// `--update`: what differs is changed, and nothing else.
+    /// `--update`: changes only what differs.
     pub fn update(&self, scope: &Scope) -> Plan {
         let mut plan = self.begin(scope);
         plan.ends_excluded = self.force;
@@ -134,7 +134,7 @@ impl Planner<'_> {
             };
             self.take(&target.name, steps, &mut plan);
         }
-        // Targets that change their numbers may wait for each other's.
+        // Targets whose IDs change may each need the other's ID, so delete them all first.
         let (first, then): (Vec<Step>, Vec<Step>) = moved.into_iter().partition(Step::removes_target);
         plan.add("targets with another controller_tid", first.into_iter().chain(then).collect());
         if plan.groups.is_empty() && plan.problems.is_empty() {
@@ -159,7 +159,7 @@ impl Planner<'_> {
         }
     }
 
-    /// The steps that make a target, or why it cannot be made.
+    /// The steps that create a target, or the reasons why it cannot be created.
     fn make(
         &self,
         target: &TargetConf,
@@ -176,7 +176,7 @@ impl Planner<'_> {
         Ok(add(self.words, target, tid, known, &media.forced))
     }
 
-    /// The target goes and comes back: under another number, or on a daemon that does not tell what it has.
+    /// Deletes and recreates a target, because its ID changes or the daemon does not report its full state.
     fn replace(
         &self,
         old: &SavedTarget,
@@ -208,7 +208,7 @@ impl Planner<'_> {
         }
     }
 
-    /// A stock daemon does not tell its passwords: accounts that only this target has are made anew while it is gone.
+    /// A stock daemon does not report passwords, so the accounts that only this target uses are recreated while it is deleted.
     fn unknown_passwords(&self, old: &SavedTarget, target: &TargetConf) -> Vec<Step> {
         let saved = &self.current.saved;
         let others = saved.targets.iter().filter(|t| t.tid != old.tid).map(|t| &t.bindings);
@@ -224,7 +224,7 @@ impl Planner<'_> {
         logins.flat_map(anew).collect()
     }
 
-    /// What differs between a target as it is and as the configuration has it.
+    /// The steps that change an existing target to match the configuration.
     fn change(
         &self,
         old: &SavedTarget,
@@ -272,7 +272,7 @@ impl Planner<'_> {
         })
     }
 
-    /// Targets that the configuration names no more. Those that tgtadm made are not its own.
+    /// Removes the targets that the configuration no longer lists. Targets that tgtadm created do not belong to it.
     fn remove_unnamed(&self, scope: &Scope, plan: &mut Plan) {
         let named = |name: &str| self.conf.targets.contains_key(name) || self.conf.refused.contains_key(name);
         let gone = |t: &&SavedTarget| scope.has(&t.name) && !named(&t.name);
@@ -285,7 +285,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Whether a configuration file made the target. A stock daemon does not know.
+    /// Whether the target came from a configuration file. This is assumed for a stock daemon, which does not track it.
     fn is_own(&self, target: &SavedTarget) -> bool {
         target.from_file || self.current.way != Way::Batch
     }
@@ -305,7 +305,7 @@ impl Planner<'_> {
         plan.add(target.name.clone(), steps);
     }
 
-    /// System parameters, portals, accounts that need not be bound, discovery accounts.
+    /// Plans system parameters, portals, unbound accounts and discovery accounts.
     fn global(&self, known: &mut Known, plan: &mut Plan) {
         let saved = &self.current.saved;
         for (name, v) in self.conf.isns.iter().filter(|(name, v)| self.isns_differs(name, &v.text)) {
@@ -330,7 +330,7 @@ impl Planner<'_> {
                 steps.extend(account(self.words, login, None, false, known));
             }
         }
-        // What the configuration names replaces what there is; where it names nothing, what there is stays.
+        // Configured discovery users replace the existing ones. If none are configured, the existing ones stay.
         for user in saved.discovery.incoming.iter().filter(|_| !self.conf.incoming_discovery.is_empty()) {
             if !self.conf.incoming_discovery.iter().any(|l| l.user == *user) {
                 steps.push(self.words.account(false, None, user, false));
@@ -362,7 +362,7 @@ impl Planner<'_> {
         conf.accounts.iter().chain(&conf.incoming_discovery).chain(&conf.outgoing_discovery).chain(of_targets)
     }
 
-    /// Users of this target that have another password in a line before.
+    /// Reports this target's users that have a different password on an earlier line.
     fn other_passwords(&self, target: &TargetConf) -> Vec<String> {
         let mut problems = Vec::new();
         for login in target.incoming.iter().chain(&target.outgoing) {
@@ -374,7 +374,7 @@ impl Planner<'_> {
         problems
     }
 
-    /// Accounts that exist with another password: deleted, made and bound again, which is one change.
+    /// Changes the password of existing accounts, by deleting, recreating and rebinding each in one group.
     fn passwords(&self, scope: &Scope, plan: &mut Plan) {
         let conf = self.conf;
         let of_targets = conf.targets.values().filter(|t| scope.has(&t.name));
@@ -411,14 +411,14 @@ impl Planner<'_> {
             }
         }
         if self.current.way == Way::Steps {
-            // Between two steps of such a daemon the targets ask nobody for a password: so long nobody gets in.
+            // On such a daemon the targets require no password between two steps, so take them offline for that time.
             let state = |to: &'static str| open.iter().map(move |t| words.target_state(t.tid, None, to));
             steps = state("offline").chain(steps).chain(state("ready")).collect();
         }
         steps
     }
 
-    /// The target as a daemon would have it. What the configuration cannot say, or does not, is as it was.
+    /// The target as a daemon would store it. Settings that the configuration does not or cannot express keep their old values.
     fn desired(&self, target: &TargetConf, old: &SavedTarget) -> Result<SavedTarget, String> {
         let mut control = Control::new([0; 16]);
         let steps = add(self.words, target, old.tid, &mut Known::default(), &Default::default());
@@ -453,9 +453,9 @@ fn portal(v: &Value) -> Option<Portal> {
     Some(Portal { address, tag: tag.parse().ok()? })
 }
 
-/// Target ids that are free.
+/// Allocates target IDs.
 struct Tids {
-    /// With the names of those that have them and stay.
+    /// The IDs that stay in use, with their targets' names.
     taken: BTreeMap<i32, String>,
     used: BTreeSet<i32>,
     last: i32,
@@ -465,7 +465,7 @@ impl Tids {
     fn new(planner: &Planner<'_>) -> Self {
         let there = &planner.current.saved.targets;
         let conf = planner.conf;
-        // Others go, or get another number.
+        // The other targets are deleted or get a different ID.
         let stays = |t: &&SavedTarget| match conf.targets.get(&t.name) {
             Some(target) => target.tid.is_none_or(|tid| tid == t.tid),
             None => !planner.is_own(t),
@@ -476,7 +476,7 @@ impl Tids {
         Tids { taken, used, last: there.iter().map(|t| t.tid).max().unwrap_or(0) }
     }
 
-    /// The target's own, or the one after the last, as tgt-admin counts.
+    /// The target's configured ID or, as in tgt-admin, the one after the last.
     fn next(&mut self, target: &TargetConf) -> Result<i32, String> {
         if let Some(tid) = target.tid {
             self.last = tid;

@@ -1,4 +1,4 @@
-//! Steps of a plan: a management request, and the tgtadm command line that stands for it.
+//! The steps of a plan. Each is a management request and the equivalent tgtadm command line.
 
 use std::borrow::Cow;
 
@@ -6,18 +6,18 @@ use target_control::backend::Secret;
 use target_control::config::At;
 use target_control::mgmt::{Mode, Op, Request, TID_ALL};
 
-/// One step.
+/// One step of a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Step {
-    /// What --verbose and --pretend print: a command, a remark that begins with `#`, or nothing.
+    /// What --verbose and --pretend print: a command, a comment that begins with `#`, or nothing.
     pub line: String,
-    /// What is sent; a remark sends nothing.
+    /// The request to send. `None` for a comment.
     pub request: Option<Request>,
-    /// Where the configuration asks for it.
+    /// The location in the configuration that caused this step.
     pub at: Option<At>,
-    /// A file to make first, where it is not there: its path and bytes.
+    /// The path and size of a file to create first, if it does not exist.
     pub create: Option<(String, u64)>,
-    /// Steps of another group do the same: it is not printed, and no error where it was done.
+    /// Another group has the same step. This one is not printed, and does not fail if the work is already done.
     pub again: bool,
 }
 
@@ -34,7 +34,7 @@ impl Step {
         self.is(Mode::Target, Op::Delete)
     }
 
-    /// The target that it makes.
+    /// The ID of the target that this step creates, if any.
     pub fn makes_target(&self) -> Option<i32> {
         self.request.as_ref().filter(|_| self.is(Mode::Target, Op::New)).map(|r| r.tid)
     }
@@ -45,7 +45,7 @@ impl Step {
     }
 }
 
-/// Makes steps in tgt-admin's words.
+/// Builds steps with the command lines that tgt-admin prints.
 #[derive(Clone, Debug)]
 pub(super) struct Words {
     pub control_port: String,
@@ -78,7 +78,7 @@ impl Words {
         self.on_target(&words, Mode::Target, Op::New, tid, &format!("targetname={name}"))
     }
 
-    /// Sessions are dropped where `force` is set.
+    /// Deletes a target. With `force`, its sessions are dropped.
     pub fn delete_target(&self, tid: i32, force: bool) -> Step {
         let words = format!("--mode target --op delete {}--tid={tid}", if force { "--force " } else { "" });
         let mut step = self.on_target(&words, Mode::Target, Op::Delete, tid, "");
@@ -98,7 +98,7 @@ impl Words {
         self.on_target(&words, Mode::Target, Op::Update, tid, &format!("state={state}"))
     }
 
-    /// `bind` or unbind an address rule, or (`by_name`) a name rule.
+    /// Binds or unbinds an address rule, or a name rule if `by_name` is set.
     pub fn rule(&self, bind: bool, by_name: bool, tid: i32, rule: &str) -> Step {
         let (op, code) = if bind { ("bind", Op::Bind) } else { ("unbind", Op::Unbind) };
         let (option, key) = if by_name { ("-Q", "initiator-name") } else { ("-I", "initiator-address") };
@@ -116,7 +116,7 @@ impl Words {
         self.step(&words, Mode::Account, Op::Delete, &format!("user={user}"))
     }
 
-    /// `tid` None: for discovery.
+    /// Binds or unbinds an account. If `tid` is `None`, the binding is for discovery.
     pub fn account(&self, bind: bool, tid: Option<i32>, user: &str, outgoing: bool) -> Step {
         let (op, code) = if bind { ("bind", Op::Bind) } else { ("unbind", Op::Unbind) };
         let words = match tid {
@@ -196,7 +196,7 @@ impl Words {
         self.update_lun(tid, lun, &format!("{name}=\"{value}\""), &format!("{name}={value}"))
     }
 
-    /// Several at once, as `params` gives them.
+    /// Sets several parameters in one step, as `params` lists them.
     pub fn lun_parameters(&self, tid: i32, lun: u64, text: &str) -> Step {
         self.update_lun(tid, lun, &format!("\"{text}\""), text)
     }
@@ -208,7 +208,7 @@ impl Words {
     }
 }
 
-/// A path as it stands between double quotes.
+/// Escapes a path for use between double quotes.
 fn for_shell(path: &str) -> Cow<'_, str> {
     if !path.contains('"') {
         return path.into();
@@ -216,7 +216,7 @@ fn for_shell(path: &str) -> Cow<'_, str> {
     path.replace('\\', "\\\\").replace('"', "\\\"").into()
 }
 
-/// What makes a unit.
+/// The options for creating a LUN.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LunOptions<'a> {
     pub path: Option<&'a str>,

@@ -86,7 +86,7 @@ const USES: &[(&str, &[&str])] = &[
     ("--help", &["display this help and exit"]),
 ];
 
-/// What a stock tgtd refuses.
+/// The help for the extensions, which a stock tgtd refuses.
 fn ours(parameters: &[LunParameter]) -> String {
     let (mut words, mut about) = (Vec::new(), Vec::new());
     for parameter in parameters {

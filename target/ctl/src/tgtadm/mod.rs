@@ -16,10 +16,10 @@ use target_daemon::socket::{ClientError, PATH_VARIABLE, call, path};
 use crate::Terminal;
 use options::{Options, Stop};
 
-/// What most errors end with.
+/// The exit code for most errors.
 pub(crate) const EINVAL: i32 = 22;
 
-/// The longest path that a local socket can have, without the NUL.
+/// Maximum length of a Unix socket path, without the NUL.
 const SOCKET_PATH_MAX: usize = 107;
 
 /// Runs the command line `args`.
@@ -111,7 +111,7 @@ fn send(options: &Options, request: &Request, terminal: &mut Terminal<'_>) -> i3
     }
 }
 
-/// The socket that a command talks to.
+/// The path of the management socket that a command uses.
 pub(crate) fn socket_path(terminal: &Terminal<'_>, control_port: i16) -> PathBuf {
     path(&terminal.root, terminal.variable(PATH_VARIABLE), control_port)
 }
@@ -123,7 +123,7 @@ fn refused(options: &Options, request: &Request, code: u32, detail: &str, termin
         return;
     }
     if code == TgtError::Unknown.code() && !detail.is_empty() {
-        // tgt has no number for it, and "unknown error" helps nobody.
+        // tgt has no error number for this case, and "unknown error" is not helpful.
         terminal.complain(&format!("tgtadm: {detail}\n"));
         return;
     }
@@ -135,14 +135,14 @@ fn refused(options: &Options, request: &Request, code: u32, detail: &str, termin
     }
 }
 
-/// tgt's text and exit code where no daemon listens.
+/// Prints tgt's message and returns its exit code for when no daemon is listening.
 fn not_connected(terminal: &mut Terminal<'_>) -> i32 {
     let why = "Transport endpoint is not connected";
     terminal.complain(&format!("tgtadm: failed to send request hdr to tgt daemon, {why}\n"));
     Errno::NOTCONN.raw_os_error()
 }
 
-/// Until nobody listens any more.
+/// Waits until the daemon no longer listens on `socket`.
 fn wait_for_end(socket: &Path) {
     loop {
         match std::os::unix::net::UnixStream::connect(socket) {

@@ -22,7 +22,7 @@ const fn flag(name: &'static str, code: char) -> Long {
     Long { name, takes: Takes::Nothing, code }
 }
 
-/// tgt's short options take an argument for -F and -O, the long ones do not.
+/// In tgt, the short options -F and -O take an argument, but their long forms do not.
 pub(super) const GRAMMAR: Grammar = Grammar {
     short: "dhVL:o:m:t:s:c:l:n:v:b:E:f:y:T:I:Q:u:p:H:F:P:B:Y:O:C:S:",
     long: &[
@@ -62,22 +62,22 @@ pub(super) const GRAMMAR: Grammar = Grammar {
     whole: &[],
 };
 
-/// The command ends before it asks anything.
+/// An exit before any request is sent.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Stop {
-    /// Prints to standard output; success.
+    /// Prints to standard output and succeeds.
     Text(String),
     /// Prints to standard error.
     Complaint {
         text: String,
-        /// Points at --help as well.
+        /// Also prints a pointer to --help.
         hint: bool,
         code: i32,
     },
 }
 
 impl Stop {
-    /// `tgtadm: TEXT`, and the usual exit code.
+    /// An error that prints `tgtadm: TEXT` and has the usual exit code.
     pub fn complaint(text: impl AsRef<str>) -> Self {
         Stop::Complaint { text: format!("tgtadm: {}", text.as_ref()), hint: false, code: EINVAL }
     }
@@ -103,7 +103,7 @@ impl Stop {
     }
 }
 
-/// What the options say.
+/// The parsed options.
 #[derive(Debug)]
 pub(super) struct Options {
     pub op: Option<(Op, String)>,
@@ -124,10 +124,10 @@ pub(super) struct Options {
     pub root: Option<String>,
     /// Arguments that go into the payload, by option.
     pub words: Vec<(char, String)>,
-    /// `--params` that came before `--mode portal`: tgt takes it for a unit's.
+    /// `--params` for a portal. As in tgt, a `--params` before `--mode portal` is taken as a LUN's.
     pub portal_params: Option<String>,
     pub unit_params: Option<String>,
-    /// Every option in order.
+    /// All options, in the order given.
     pub given: Vec<char>,
 }
 
@@ -218,7 +218,7 @@ impl Options {
     pub fn payload(&self) -> String {
         let mut parts = Vec::new();
         if let Some(name) = self.word('n') {
-            // Where an operation does not need a value, tgt prints the missing one as C does.
+            // If the operation needs no value and none is given, tgt sends C's rendering of a null string.
             parts.push(format!("{name}={}", self.word('v').unwrap_or("(null)")));
         }
         let tape = self.device_type == device_type::TAPE;
@@ -328,20 +328,20 @@ fn integer(c: char, text: &str) -> Result<u64, Stop> {
     if value == u64::MAX { Err(invalid(c, text)) } else { Ok(value) }
 }
 
-/// As [`integer`], in a smaller type.
+/// Like [`integer`], for a smaller type.
 fn narrow<T: TryFrom<u64>>(c: char, text: &str) -> Result<T, Stop> {
     T::try_from(integer(c, text)?).map_err(|_| out_of_range(c, text))
 }
 
-/// As [`narrow`]; negative numbers, which wrapped around, are out of range too.
+/// Like [`narrow`]. Negative numbers wrap around, so they are out of range too.
 fn not_negative<T: TryFrom<u64>>(c: char, text: &str) -> Result<T, Stop> {
     narrow(c, text)
 }
 
-/// The SCSI host behind `bus,device`, from /sys/bus.
+/// Looks up the SCSI host of `bus,device` in /sys/bus.
 fn bus_to_host(text: &str) -> Result<u32, Stop> {
     let Some((bus, device)) = text.split_once(',') else {
-        // tgt goes on with its error number for a host; no host has it.
+        // tgt continues with its error number as the host number, which matches no host.
         return Ok((-EINVAL).cast_unsigned());
     };
     let found = || -> Option<u32> {

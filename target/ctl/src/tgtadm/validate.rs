@@ -1,10 +1,10 @@
-//! Which options go with which mode and operation, and which must be there: tgt's checks in tgt's order.
+//! Checks which options each mode and operation allows and requires, with tgt's checks in tgt's order.
 
 use target_control::mgmt::{Mode, Op, device_type};
 
 use super::options::{EXTENDED, JSON, Options, ROOT, Stop};
 
-/// The mode and operation, where the options fit them.
+/// Validates the options, and returns the mode and operation.
 pub(super) fn check(options: &mut Options) -> Result<(Mode, Op), Stop> {
     let Some((op, name)) = options.op.clone() else {
         return Err(Stop::complaint("specify the operation type"));
@@ -18,14 +18,13 @@ pub(super) fn check(options: &mut Options) -> Result<(Mode, Op), Stop> {
         Mode::Portal => portal(options, op, &name)?,
         Mode::Lld => driver(options, op)?,
         Mode::Connection if op == Op::Delete => only(options, "connection", "LmotscCF")?,
-        // These change nothing.
+        // These requests change nothing.
         Mode::Session | Mode::Connection | Mode::Plinth => {}
     }
     Ok((mode, op))
 }
 
-/// The first option that is not among `allowed`. Options of Plinth's own go with everything here; what they can be
-/// combined with is checked later.
+/// The first option that is not in `allowed`. Plinth's own options always pass here; their combinations are checked later.
 fn stranger(options: &Options, allowed: &str) -> Option<char> {
     let known = |c: char| allowed.contains(c) || matches!(c, 'd' | JSON | EXTENDED | ROOT);
     options.given.iter().copied().find(|c| !known(*c))
@@ -38,7 +37,7 @@ fn only(options: &Options, mode: &str, allowed: &str) -> Result<(), Stop> {
     }
 }
 
-/// tgt says this in other words in two places.
+/// Like `only`, with the different wording that tgt uses in two places.
 fn only_in(options: &Options, mode: &str, allowed: &str) -> Result<(), Stop> {
     match stranger(options, allowed) {
         Some(c) => Err(Stop::complaint(format!("option '-{c}' not supported in {mode} mode"))),

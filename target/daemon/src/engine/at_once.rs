@@ -1,5 +1,5 @@
-//! The short way of reads and writes ([`target_session::Units`]): from a receive to a send within one event, while the data are in the
-//! processor's cache.
+//! The fast path for reads and writes ([`target_session::Units`]). It goes from receive to send within one event, while the data
+//! is still in the CPU cache.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,27 +15,27 @@ use super::tasks::{Place, SessionState};
 use super::worker::Worker;
 use target_control::backend::LunHandle;
 
-/// Answers that are gathered for one send, bytes: the initiator works on them while the next ones are read.
+/// Bytes of replies to gather for one send. The initiator processes them while the next ones are read.
 const BURST_BYTES: usize = 60 * 1024;
-/// The same where the thread has other work meanwhile, and fewer sends are worth more.
+/// The burst size if the thread has other work, which makes fewer sends more valuable.
 const BUSY_BURST_BYTES: usize = 250 * 1024;
-/// Those that wait for a socket without room, bytes; further commands become tasks.
+/// Maximum bytes of replies waiting for a full socket. Further commands become tasks.
 const BACKLOG_BYTES_MAX: usize = 4 << 20;
-/// Sends for one receive; then other connections have their turn.
+/// Maximum number of sends per receive, before other connections are served.
 const BURSTS_MAX: u32 = 16;
-/// So many commands in a row count with the latency of the first one.
+/// The clock is read once per this many commands, which are all counted with the first one's latency.
 const CLOCK_EVERY: u32 = 8;
 
-/// What a worker has of units, while its machine is at work.
+/// A worker's view of the LUNs, lent to its state machine for the fast path.
 struct Near<'a> {
     now: Mono,
     ring: &'a Ring,
     sessions: &'a IdMap<SessionId, SessionState>,
     channels: &'a IdMap<LunHandle, Rc<dyn Channel>>,
     submits: &'a Submits,
-    /// That of the command before, with its session and its LUN field.
+    /// The previous command's LUN, cached by session and LUN field.
     last: Option<((SessionId, u64), Reached<'a>)>,
-    /// Commands so far, and how long after the beginning of the turn one of the last ones ended.
+    /// The number of commands so far. The next field is the time from the start of the loop iteration to the end of a recent one.
     done: u32,
     took: Duration,
 }
@@ -43,7 +43,7 @@ struct Near<'a> {
 type Reached<'a> = (&'a Place, &'a dyn Channel);
 
 impl<'a> Near<'a> {
-    /// A unit that a task has opened before, and that has no limits.
+    /// Looks up a LUN, provided that a task has already opened it and it has no rate limits.
     #[inline]
     fn reach(&mut self, session: SessionId, lun: u64) -> Option<Reached<'a>> {
         if let Some((_, reached)) = self.last.filter(|(last, _)| *last == (session, lun)) {
@@ -86,7 +86,8 @@ impl Units for Near<'_> {
 }
 
 impl Worker {
-    /// Looks at what a connection has received; false where some of it is left for [`target_session::Machine::pump`].
+    /// Runs a connection's received data through the fast path. Returns false if some is left for
+    /// [`target_session::Machine::pump`].
     pub fn answer_at_once(&mut self, id: ConnId) -> bool {
         if self.lacks_memory() {
             return false;
@@ -94,7 +95,7 @@ impl Worker {
         let is_alone = std::mem::replace(&mut self.last_received, id) == id && !self.ring.has_events();
         for _ in 0..BURSTS_MAX {
             let (is_full, any) = self.pump_at_once(id, if is_alone { BURST_BYTES } else { BUSY_BURST_BYTES });
-            // Other answers wait for the actions that came with them.
+            // Send only fast path replies now. Other replies must wait for the actions that came with them.
             let is_sent = any && self.send_now(id);
             if !is_full {
                 return true;
@@ -106,7 +107,7 @@ impl Worker {
         !self.pump_at_once(id, BACKLOG_BYTES_MAX).0
     }
 
-    /// Whether it stopped for `bytes_max`, and whether it answered anything.
+    /// Returns whether the fast path stopped at `bytes_max`, and whether it replied to anything.
     fn pump_at_once(&mut self, id: ConnId, bytes_max: usize) -> (bool, bool) {
         let submits = &self.shared.submits[self.index as usize];
         let mut near = Near {

@@ -1,4 +1,4 @@
-//! Sessions that a load balancer wants elsewhere are asked to log out (RFC 7143 11.9.1); their initiators then log in again.
+//! Asks sessions that a load balancer wants to move to log out (RFC 7143 11.9.1). Their initiators then log in again.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -10,16 +10,16 @@ use super::backend::EngineBackend;
 use super::mail::Mail;
 use super::worker::{Worker, with_machine};
 
-/// Then the session is dropped.
+/// Seconds to wait for the logout before the session is dropped.
 const PATIENCE_S: u16 = 30;
 
-/// As a packet has it, also from a socket that takes both families.
+/// The address as it appears in packets, even if it comes from a dual-stack socket.
 fn plain(end: SocketAddr) -> SocketAddr {
     SocketAddr::new(end.ip().to_canonical(), end.port())
 }
 
 impl EngineBackend {
-    /// See the module.
+    /// Asks the sessions with these (local, peer) connections to log out. Returns the number of sessions.
     pub fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> usize {
         let connections: Arc<BTreeSet<_>> = Arc::new(connections.iter().copied().collect());
         self.ask(|answer| Mail::AskAway { connections: Arc::clone(&connections), answer }).into_iter().sum()

@@ -1,4 +1,4 @@
-//! The control plane's side of the engine.
+//! The engine's implementation of the control plane's backend.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
@@ -25,29 +25,29 @@ use target_control::backend::{
 };
 use target_control::error::{Refusal, TgtError};
 
-/// How long an answer of a worker is waited for. A worker that takes longer is stuck in the kernel.
+/// How long to wait for a worker's reply. A worker that takes longer is stuck in the kernel.
 const ANSWER_WAIT: Duration = Duration::from_secs(60);
-/// How long what initiators have not flushed is waited for when a medium is closed, or several are one after the other.
+/// How long to wait for unflushed writes when closing a backing store, or a series of them.
 const PUT_AWAY_WAIT: Duration = Duration::from_secs(5);
-/// Media that are closed within this time of each other are closed by one request.
+/// Backing stores that are closed within this time of each other count as one series.
 const PUT_AWAY_GAP: Duration = Duration::from_millis(500);
-/// Size of a unit without a medium of its own (tgt's null store), bytes.
+/// The size of tgt's null store, in bytes.
 const NULL_BYTES: u64 = 1 << 40;
 
-/// Between two attempts.
+/// The delay between attempts to bind an address that is in use.
 const TAKEOVER_PAUSE: Duration = Duration::from_millis(50);
 
-/// See the module.
+/// Performs the control plane's operations on the engine's workers and LUNs.
 pub struct EngineBackend {
     started: Instant,
     pub(super) shared: Arc<Shared>,
     pub(super) listening: Vec<SocketAddr>,
-    /// Where it listens for services alone.
+    /// The addresses that it listens on only for cluster services.
     pub(super) for_services: Vec<SocketAddr>,
-    /// The addresses of the last portal that another program has.
+    /// The addresses of the last opened portal that another program is using.
     taken_portals: Vec<SocketAddr>,
     carriers: HashMap<LunHandle, Arc<SizeCarrier>>,
-    /// Since when media are being closed, and when the last one was.
+    /// When the current series of closes began, and when its last close ended.
     putting_away: (Instant, Instant),
 }
 
@@ -65,7 +65,7 @@ impl EngineBackend {
         }
     }
 
-    /// Has what is not flushed flushed. Nobody else has an answer meanwhile, so that it is not waited for as long as it may take.
+    /// Flushes a device before it is closed. The wait is bounded, because no other management request is served in the meantime.
     fn put_away(&mut self, device: &dyn BlockDevice) {
         let now = Instant::now();
         let (since, last) = &mut self.putting_away;
@@ -76,17 +76,17 @@ impl EngineBackend {
         *last = Instant::now();
     }
 
-    /// What logins are decided by at this moment.
+    /// The snapshot that currently decides logins.
     pub fn snapshot(&self) -> Arc<Snapshot> {
         self.shared.snapshot()
     }
 
-    /// What keeps fenced nodes out.
+    /// A handle for fencing nodes.
     pub fn admission(&self) -> Admission {
         Admission::new(&self.shared)
     }
 
-    /// What was done on each unit, by session; that of ended sessions as session 0. A unit without any use is not there.
+    /// Each LUN's statistics by session, with ended sessions summed as session 0. Unused LUNs are omitted.
     pub(crate) fn all_stats(&self) -> HashMap<LunHandle, Vec<NexusStats>> {
         let mut all: HashMap<LunHandle, Vec<NexusStats>> = HashMap::new();
         let past = self.shared.units().into_iter().filter_map(|u| Some((u.handle, u.past.view()?)));
@@ -95,7 +95,7 @@ impl EngineBackend {
         all
     }
 
-    /// Asks every worker and gathers the answers.
+    /// Sends a request to every worker and collects the replies.
     pub(super) fn ask<T: Send>(&self, question: impl Fn(Answer<T>) -> Mail) -> Vec<T> {
         let posts = self.shared.posts();
         let (answer, answers): (Answer<T>, Receiver<T>) = sync_channel(posts.len().max(1));
@@ -128,7 +128,7 @@ impl EngineBackend {
         self.shared.units().into_iter().filter(|unit| self.shared.is_on(unit, name)).collect()
     }
 
-    /// Has all units on the device called `name` follow what it lets them be.
+    /// Updates all LUNs on the device called `name` to match the device's state.
     pub fn follow(&self, name: &str) {
         for unit in self.units_on(name) {
             if let Some(device) = unit.device() {
@@ -137,7 +137,7 @@ impl EngineBackend {
         }
     }
 
-    /// Has them open it anew.
+    /// Makes all LUNs on the device called `name` reopen it.
     pub fn reopen(&self, name: &str) {
         self.follow(name);
         for unit in self.units_on(name) {
@@ -146,7 +146,7 @@ impl EngineBackend {
         }
     }
 
-    /// Opens what stands behind a unit.
+    /// Opens a LUN's backing store.
     fn open_device(&self, spec: &LunSpec) -> Result<Option<Arc<dyn BlockDevice>>, Refusal> {
         if spec.device_type == DeviceType::Controller {
             return Ok(None);
@@ -175,14 +175,14 @@ impl EngineBackend {
         let options = FileOptions {
             direct: spec.flags.direct || spec.store == StoreType::Aio,
             sync: spec.flags.sync,
-            // `readonly` can be taken back while the unit runs; it is the unit that refuses writes.
+            // `readonly` can be cleared at runtime, so the LUN refuses writes, not the file.
             read_only: false,
             block_bytes: spec.block_size,
             exclusive: !allow_in_use,
             lends: spec.own_options().any(|word| word == ZERO_COPY),
         };
         let opened = FileDevice::take_over(Path::new(path), &options, self.started).or_else(|e| {
-            // A medium that cannot be written is served read-only, as tgt does, and says so in every MODE SENSE.
+            // As in tgt, an unwritable backing store is served read-only, which every MODE SENSE reports.
             let read_only = matches!(&e, FileError::Open { source, .. } if matches!(
                 source.kind(),
                 std::io::ErrorKind::ReadOnlyFilesystem | std::io::ErrorKind::PermissionDenied
@@ -193,7 +193,7 @@ impl EngineBackend {
             tracing::warn!("{path}: cannot be written ({e}); the unit is read-only");
             FileDevice::open(Path::new(path), FileOptions { read_only: true, ..options.clone() })
         });
-        // aio means O_DIRECT where the file system can; asked for by a flag, it is that or nothing.
+        // aio uses O_DIRECT only if the file system supports it. If a flag asks for O_DIRECT, there is no fallback.
         let opened = opened.or_else(|e| {
             let cannot = matches!(&e, FileError::BlockSize { .. })
                 || matches!(&e, FileError::Open { source, .. } if source.kind() == std::io::ErrorKind::InvalidInput);
@@ -233,7 +233,8 @@ impl EngineBackend {
         self.carriers.insert(unit.handle, carrier);
     }
 
-    /// Gives a unit that is offline its medium, or another one. The old one goes first, since a file has one writer.
+    /// Reopens or replaces the backing store of an offline LUN. The old one is closed first, because a file can have only one
+    /// writer.
     fn replace_medium(&mut self, unit: &Unit, spec: &LunSpec) -> Result<(), Refusal> {
         let set = |device| {
             std::mem::replace(&mut *unit.device.lock().unwrap_or_else(PoisonError::into_inner), device)
@@ -253,17 +254,17 @@ impl EngineBackend {
             self.watch_size(unit, &**device);
         }
         set(device);
-        // It is still offline: what a limit has held back meanwhile was not meant for this medium either.
+        // The LUN is still offline. Commands that a rate limit has delayed in the meantime were not meant for this medium either.
         self.ask(|answer| Mail::ReopenUnit { unit: unit.handle, answer });
         Ok(())
     }
 }
 
-/// The unit is what its device lets it be.
+/// Updates a LUN to match its device's state.
 fn follow(unit: &Unit, device: &dyn BlockDevice) {
     let mut change = convert::of_device(device);
     if unit.served && change.at_once == Some(false) {
-        // One node at a time has it: its port is the service's.
+        // Only one node serves the LUN at a time, so its port belongs to the service.
         change.place = Some(0);
     }
     if let Err(e) = unit.lu.update(&change) {
@@ -271,7 +272,7 @@ fn follow(unit: &Unit, device: &dyn BlockDevice) {
     }
 }
 
-/// Puts on the medium what was written while the write cache was on.
+/// Flushes the data that was written while the write cache was on.
 fn flush(unit: &Unit) -> Result<(), Refusal> {
     let Some(device) = unit.device() else { return Ok(()) };
     let failed = |e: &dyn std::fmt::Display| {
@@ -282,7 +283,7 @@ fn flush(unit: &Unit) -> Result<(), Refusal> {
 }
 
 impl Backend for EngineBackend {
-    /// librados looks there, whatever this daemon's root is.
+    /// librados uses /etc/ceph regardless of this daemon's root.
     fn has_ceph(&self) -> bool {
         std::path::Path::new("/etc/ceph").is_dir()
     }
@@ -334,7 +335,7 @@ impl Backend for EngineBackend {
 
     fn update_lun(&mut self, handle: LunHandle, change: &LunChange, spec: &LunSpec) -> Result<(), Refusal> {
         let unit = self.shared.unit(handle).ok_or(TgtError::NoLun)?;
-        // After data were lost its device is opened anew.
+        // After a loss of data, the device is reopened.
         let missed = || unit.device().is_none_or(|device| device.lost().is_some());
         if matches!(change, LunChange::Path(_)) || (*change == LunChange::Online(true) && missed()) {
             self.replace_medium(&unit, spec)?;
@@ -352,7 +353,7 @@ impl Backend for EngineBackend {
             }
         }
         unit.throttle.set(spec.limits.iops, spec.limits.bytes_per_second);
-        // Any update is also a moment to notice a grown medium.
+        // Any update also checks whether the backing store has grown.
         if let Some(Err(e)) = unit.device().map(|d| d.refresh()) {
             tracing::warn!("{} lun {}: {e}", unit.target, unit.lun);
         }
@@ -487,14 +488,15 @@ impl Backend for EngineBackend {
     }
 }
 
-/// Not where this machine has no IPv6, or not that address.
+/// Whether a listen error means that the address is in use, rather than that this host lacks IPv6 or the address.
 fn is_taken(e: &std::io::Error) -> bool {
     let absent = [Errno::AFNOSUPPORT, Errno::ADDRNOTAVAIL].map(Errno::raw_os_error);
     !e.raw_os_error().is_some_and(|code| absent.contains(&code))
 }
 
 impl EngineBackend {
-    /// A killed daemon's rings hold its listening sockets as they hold its files.
+    /// Listens on `address`, retrying shortly after startup: a killed daemon's rings keep its listening sockets open, like its
+    /// files.
     fn listen(&self, address: SocketAddr) -> std::io::Result<std::os::fd::OwnedFd> {
         loop {
             match net::listen(address, false) {
@@ -509,7 +511,7 @@ impl EngineBackend {
         }
     }
 
-    /// The first worker accepts for all: it gives each connection to the worker with the fewest.
+    /// Passes a listening socket to the first worker, which accepts all connections and gives each to the worker with the fewest.
     pub(super) fn listen_on_first(&self, socket: std::os::fd::OwnedFd, address: SocketAddr, tag: u16) {
         let Some(post) = self.shared.posts().first() else { return };
         let (answer, done) = sync_channel(1);

@@ -1,7 +1,7 @@
-//! Which session leaves a busy worker, and where it goes. [`super::moving`] carries that out.
+//! Load balancing: decides which session leaves a busy worker, and where it goes. [`super::moving`] performs the move.
 //!
-//! A worker looks at itself only while it has input, so that an idle one costs nothing. When it is busy it asks the others how busy they
-//! are, and goes by their answers at its next look: one that hangs gives none, and gets nothing.
+//! A worker checks its load only while it has input, so an idle worker costs nothing. A busy worker asks the others for their
+//! load, and uses the replies at its next check. A hung worker does not reply, and so receives no sessions.
 
 use std::time::Duration;
 
@@ -11,27 +11,27 @@ use target_session::{SessionId, Stats};
 use super::mail::Mail;
 use super::worker::Worker;
 
-/// Between two looks.
+/// The interval between load checks.
 const LOOK: Duration = Duration::from_millis(250);
-/// The part of its time in which a worker has work, in thousandths, from which on it gives sessions away.
+/// The load at which a worker gives sessions away, in thousandths of its time.
 const BUSY: u64 = 800;
-/// And how much less another one must have.
+/// How much lower the receiving worker's load must be.
 const GAP: u64 = 300;
-/// What a command costs beside its data, as bytes.
+/// The cost of a command in addition to its data, expressed in bytes.
 const COMMAND_BYTES: u64 = 8192;
 
-/// What a worker remembers between two looks.
+/// A worker's load measurements between checks.
 #[derive(Default)]
 pub(super) struct Balance {
     looked: Mono,
     waited: Duration,
     busy: u64,
-    /// Answers since the last look: how busy, and who.
+    /// The lowest load reported since the last check, and the worker that reported it.
     least: Option<(u64, u32)>,
 }
 
 impl Balance {
-    /// Brings `busy` up to date, where the last look is long enough ago.
+    /// Updates `busy`, if enough time has passed since the last check.
     fn look(&mut self, now: Mono, waited: Duration) {
         let passed = now.since(self.looked);
         if passed < LOOK {
@@ -41,7 +41,7 @@ impl Balance {
         (self.looked, self.waited, self.busy) = (now, waited, 1000u64.saturating_sub(idle as u64));
     }
 
-    /// Another worker is so busy.
+    /// Records another worker's load.
     pub fn heard(&mut self, busy: u64, from: u32) {
         self.least = Some(self.least.map_or((busy, from), |least| least.min((busy, from))));
     }
@@ -51,7 +51,7 @@ fn work(stats: &Stats) -> u64 {
     stats.commands * COMMAND_BYTES + stats.bytes_in + stats.bytes_out
 }
 
-/// Of sessions with the work that each had, those whose move makes two workers that are so busy more even; the best first.
+/// Given two workers' loads and each session's work, returns the sessions whose move would even out the loads, best first.
 fn choose(own: u64, other: u64, sessions: &[(SessionId, u64)]) -> Vec<SessionId> {
     let (gap, all) = (own.saturating_sub(other), sessions.iter().map(|(_, work)| work).sum::<u64>());
     if own < BUSY || gap < GAP || all == 0 {
@@ -64,7 +64,7 @@ fn choose(own: u64, other: u64, sessions: &[(SessionId, u64)]) -> Vec<SessionId>
 }
 
 impl Worker {
-    /// Called with each input.
+    /// Checks the load if a check is due. Called for each input.
     #[inline]
     pub fn balance(&mut self) {
         if self.now.since(self.balanced) >= LOOK {
@@ -90,7 +90,7 @@ impl Worker {
             && let Some(session) =
                 choose(self.load.busy, other, &active).into_iter().find(|&id| self.may_leave(id))
         {
-            // Without questions now, the next look moves nothing: it would go by figures of before the move.
+            // Send no load requests now, so that the next check moves nothing. It would use loads from before this move.
             return self.send_away(session, to, self.now + LOOK);
         }
         if active.len() > 1 {
@@ -99,9 +99,9 @@ impl Worker {
         }
     }
 
-    /// Answers worker `from`.
+    /// Reports this worker's load to worker `from`.
     pub fn tell_load(&mut self, from: u32) {
-        // One that had no input for long has a long time to tell of, which says little of now.
+        // After a long time without input, the average covers a long period and says little about the current load.
         let is_recent = self.now.since(self.load.looked) < LOOK * 4;
         self.load.look(self.now, self.ring.waited());
         if is_recent {
@@ -109,7 +109,7 @@ impl Worker {
         }
     }
 
-    /// What finds a full mailbox is not worth waiting for.
+    /// Sends a message, or drops it if the queue is full. It is not worth waiting for.
     fn tell(&self, to: u32, mail: Mail) {
         let _ = self.shared.posts().get(to as usize).map(|post| post.send(mail));
     }

@@ -13,15 +13,15 @@ use target_session::{ConnId, PeerInfo, RxBatch, Transfer, TxBatch};
 use super::mail::Mail;
 use super::worker::{Listener, Worker, with_machine};
 
-/// Pieces of one send at most.
+/// Maximum number of segments in one send.
 const SEGMENTS_MAX: usize = 512;
-/// Bytes of one send at most, about.
+/// Approximate maximum size of one send, in bytes.
 const SEND_BYTES_MAX: usize = 1 << 20;
 
-/// How long a listener rests after it failed to accept.
+/// How long a listener pauses after a failed accept.
 const ACCEPT_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
 
-/// Bits of a connection's number that are its place, in the token of an operation.
+/// The number of bits in an operation's token that hold the connection's slot index.
 const PLACE_BITS: u32 = 24;
 const _: () = assert!(base::limits::CONNECTIONS_MAX < 1 << PLACE_BITS);
 
@@ -66,12 +66,12 @@ impl Worker {
     pub fn unlisten(&mut self, address: SocketAddr) {
         for listener in self.listeners.iter_mut().filter(|l| l.open && l.address == address) {
             listener.open = false;
-            // Ends the accept that is out; the socket goes with it.
+            // This ends the pending accept, which releases the socket.
             net::shutdown(&*listener.handle);
         }
     }
 
-    /// Ends all listeners and sockets.
+    /// Shuts down all listeners and sockets.
     pub fn shut(&mut self) {
         for listener in self.listeners.iter_mut().filter(|l| l.open) {
             listener.open = false;
@@ -88,7 +88,7 @@ impl Worker {
             Ok(socket) => self.place(socket, tag),
             Err(e) => {
                 tracing::warn!("{}: cannot accept a connection: {e}", listener.address);
-                // Out of descriptors or memory: accepting again at once would only burn the core.
+                // Out of descriptors or memory: retrying immediately would only spin the CPU.
                 self.accept_again.push((self.now + ACCEPT_PAUSE, index));
                 return;
             }
@@ -96,7 +96,7 @@ impl Worker {
         self.ring.accept(&handle, self.token(index as u64));
     }
 
-    /// Listens again where accepting failed a while ago.
+    /// Resumes accepting on the listeners whose pause after a failure has expired.
     pub fn accept_due(&mut self) {
         while let Some(at) = self.accept_again.iter().position(|&(when, _)| when <= self.now) {
             let (_, index) = self.accept_again.swap_remove(at);
@@ -109,7 +109,7 @@ impl Worker {
     /// Gives a new connection to the worker that has the fewest.
     fn place(&mut self, socket: OwnedFd, tag: u16) {
         let ends = net::tune(&socket).and_then(|()| Ok((net::peer(&socket)?, net::local(&socket)?)));
-        // A peer that is gone before it was looked at is nobody's loss.
+        // The peer has already disconnected, so nothing is lost.
         let Ok((peer, local)) = ends else { return };
         let peer = PeerInfo { peer, local, portal_group: tag };
         if !self.shared.snapshot().online {
@@ -142,7 +142,7 @@ impl Worker {
         if self.conns.len() <= index {
             self.conns.resize_with(index + 1, || None);
         }
-        // One that gave way to this one, and whose end is not reported yet.
+        // The slot's previous connection was evicted for this one, and its close has not been reported yet.
         if let Some(other) = self.conns[index].as_ref().map(|c| c.id) {
             self.close(other);
         }
@@ -161,14 +161,14 @@ impl Worker {
         self.conns.get_mut(id.index()).and_then(Option::take)
     }
 
-    /// Moves a connection to the worker where its session lives.
+    /// Moves a connection to the worker that runs its session.
     pub fn hand_over(&mut self, id: ConnId, thread: u32) {
         let Some(transfer) = self.machine.extract(id) else { return };
         let Some(conn) = self.remove_conn(id) else { return };
         self.send(thread, Mail::Adopt { socket: conn.handle.share(), peer: conn.peer, transfer });
     }
 
-    /// Shuts the socket; what is in flight on it ends and is dropped.
+    /// Shuts down the socket. Operations in flight on it end and are discarded.
     pub fn close(&mut self, id: ConnId) {
         if let Some(conn) = self.remove_conn(id) {
             net::shutdown(&*conn.handle);
@@ -205,7 +205,7 @@ impl Worker {
         self.transmit.push(id);
     }
 
-    /// Arms receives and sends what is ready; false where there was nothing to do.
+    /// Arms receives and sends what is ready. Returns false if there was nothing to do.
     pub fn arm_and_send(&mut self) -> bool {
         let any = !self.transmit.is_empty() || !self.rearm.is_empty();
         while let Some(id) = self.transmit.pop() {
@@ -226,7 +226,7 @@ impl Worker {
         self.ring.receive(&handle, self.conn_token(id), batch);
     }
 
-    /// Sends what is ready within this call; false where that was not all of it.
+    /// Sends what is ready synchronously. Returns false unless all of it was sent.
     pub fn send_now(&mut self, id: ConnId) -> bool {
         let Some(handle) = self.conn(id).map(|c| Rc::clone(&c.handle)) else { return false };
         let Some(batch) = with_machine!(self, take_tx, id, SEGMENTS_MAX, SEND_BYTES_MAX) else {

@@ -1,4 +1,4 @@
-//! The table as the daemon holds it: what logins are judged by, and the file that keeps it.
+//! The daemon's table of fenced nodes, which logins are checked against, and the file that persists it.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
@@ -20,39 +20,39 @@ use target_session::{Fenced, Who};
 use crate::engine::StateWriter;
 
 const DIR: &str = "/var/lib/plinth";
-/// More than the largest table has.
+/// Larger than the largest possible table.
 const BYTES_MAX: u64 = 64 << 20;
-/// Between two attempts.
+/// The delay between attempts to take the previous daemon's lock.
 const PREDECESSOR_PAUSE: Duration = Duration::from_millis(20);
 
-/// How long an opening waits for the disk.
+/// How long an unfence waits for the table to be written.
 const WRITE_WAIT: Duration = Duration::from_secs(30);
 
-/// See the module.
+/// The table of fenced nodes and its state file.
 pub(crate) struct Book {
     table: Arc<Mutex<Table>>,
     name: String,
     writer: StateWriter,
     refused: AtomicU64,
-    /// Locked by this daemon for as long as anything of it runs: each thread's ring holds the file open until the kernel has
-    /// done with the last of its operations, also where the process was killed.
+    /// A lock file that is held as long as any I/O of this daemon may be running. Each thread's ring keeps it open until the
+    /// kernel has finished the ring's last operation, even if the process was killed.
     alive: Arc<OwnedFd>,
-    /// The lock was had.
+    /// Whether the lock has been acquired.
     alone: AtomicBool,
-    /// The file is another daemon's now. Changes under the table's lock.
+    /// Set once the state file belongs to the next daemon. Changes only under the table's lock.
     ended: AtomicBool,
 }
 
-/// A write that is under way.
+/// A write of the table that is in flight.
 pub(crate) struct Kept {
     path: PathBuf,
     done: Receiver<Result<(), IoError>>,
 }
 
 impl Kept {
-    /// Returns when it is on the medium.
+    /// Waits until the table is on stable storage.
     pub fn wait(self, until: Instant) -> Result<(), String> {
-        // Where the time is over it may just as well have been written already.
+        // Even if the deadline has passed, the write may already have finished.
         let left = until.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
         match self.done.recv_timeout(left) {
             Ok(Ok(())) => Ok(()),
@@ -63,7 +63,7 @@ impl Kept {
 }
 
 impl Book {
-    /// That of the daemon with this management port. Its file need not exist; one that is damaged is an error.
+    /// Loads the table of the daemon with this management port. The file need not exist, but a corrupt one is an error.
     pub fn open(root: &Root, port: i16) -> io::Result<Self> {
         let dir = root.join(DIR);
         fs::create_dir_all(&dir)?;
@@ -89,12 +89,12 @@ impl Book {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Refuses what `closing` names from now on.
+    /// Adds a fence, which takes effect for logins immediately, and starts persisting it.
     pub fn close(&self, closing: &mut Closing) -> Result<Kept, String> {
         self.change(|table| table.close(closing))
     }
 
-    /// See [`Table::open`]. Durable when it returns.
+    /// Unfences a node as in [`Table::open`]. The change is durable when this returns.
     pub fn open_for(&self, back: &Life) -> Result<(), String> {
         let kept = self.change(|table| {
             table.open(back);
@@ -103,7 +103,7 @@ impl Book {
         kept?.wait(Instant::now() + WRITE_WAIT)
     }
 
-    /// Takes over the fences of the cluster's other targets. None if the daemon has ended.
+    /// Adopts the fences of the cluster's other targets. Returns `None` if the daemon has shut down.
     pub fn add(&self, entries: &[FenceEntry]) -> Option<Kept> {
         let add = |table: &mut Table| {
             for FenceEntry { closed, rejoined, .. } in entries {
@@ -120,24 +120,24 @@ impl Book {
             return Err(super::ENDED.into());
         }
         how(&mut table)?;
-        // Still under the lock: no write of this daemon follows its last one.
+        // Queue the write under the lock, so that no write of this daemon can follow its final one.
         Ok(self.keep())
     }
 
     fn keep(&self) -> Kept {
         let (tell, done) = sync_channel(1);
         let table = Arc::clone(&self.table);
-        // Taken when its turn has come: the last write has the last state.
+        // Serialize when the write starts, so that the last write has the latest state.
         let state = move || table.lock().unwrap_or_else(PoisonError::into_inner).to_bytes();
         let told = move |result| {
-            // Whoever asked may have given up.
+            // The requester may have timed out.
             let _ = tell.send(result);
         };
         self.writer.write(&self.name, Box::new(state), Box::new(told));
         Kept { path: self.writer.path(&self.name), done }
     }
 
-    /// Whether a login is let in.
+    /// Checks whether a login is admitted.
     pub fn admits(&self, who: &Who) -> Result<(), Fenced> {
         let mut table = self.table();
         let answer = table.admits(who.life.as_ref(), &who.initiator);
@@ -145,7 +145,7 @@ impl Book {
             self.refused.fetch_add(1, Ordering::Relaxed);
         } else if who.life.as_ref().is_some_and(|life| table.saw(life)) && !self.ended.load(Ordering::Relaxed)
         {
-            // No login waits for the disk: this is one more write whenever a node has started anew.
+            // The login does not wait for the disk. This costs one write each time a node restarts.
             self.keep();
         }
         answer.map_err(|by| match by {
@@ -154,27 +154,27 @@ impl Book {
         })
     }
 
-    /// The last life that refuses this one.
+    /// If `life` is fenced, returns the latest incarnation that the matching fence covers.
     pub fn refuses(&self, life: &Life) -> Option<Life> {
         self.table().refuses(life)
     }
 
-    /// Logins that were refused.
+    /// The number of refused logins.
     pub fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// All of it.
+    /// All entries of the table.
     pub fn closed(&self) -> Vec<Closed> {
         self.table().closed()
     }
 
-    /// The file that each ring is to hold open.
+    /// The lock file that each ring must keep open.
     pub fn alive(&self) -> Arc<OwnedFd> {
         Arc::clone(&self.alive)
     }
 
-    /// Nothing of this daemon runs any more: another one may have the file.
+    /// Hands the file over to the next daemon, once nothing of this daemon is running.
     pub fn let_go(&self) {
         let last = {
             let _table = self.table();
@@ -184,11 +184,11 @@ impl Book {
         if let Err(e) = last.wait(Instant::now() + WRITE_WAIT) {
             tracing::error!("{e}");
         }
-        // Where it fails the lock goes with the last handle on the file.
+        // If this fails, the lock is released when the file's last handle is closed.
         let _ = rustix::fs::flock(&*self.alive, FlockOperation::Unlock);
     }
 
-    /// Whether nothing is left of the daemon before this one.
+    /// Whether all I/O of the previous daemon has ended.
     fn is_alone(&self) -> bool {
         let had = self.alone.load(Ordering::Acquire)
             || match rustix::fs::flock(&*self.alive, FlockOperation::NonBlockingLockExclusive) {
@@ -200,7 +200,7 @@ impl Book {
         had
     }
 
-    /// Returns when the kernel has done with all that a killed daemon before this one had given to it.
+    /// Waits until the kernel has finished all I/O that a killed previous daemon submitted.
     pub fn wait_for_predecessor(&self, until: Instant) -> Result<(), String> {
         while !self.is_alone() {
             if Instant::now() >= until {
@@ -298,7 +298,7 @@ mod tests {
     fn what_cannot_be_kept_is_not_confirmed() {
         let dir = tempfile::tempdir().unwrap();
         let book = Book::open(&Root::new(dir.path()), 0).unwrap();
-        // Nobody replaces a folder by a file.
+        // A file cannot replace a directory, so the write fails.
         fs::create_dir_all(dir.path().join("var/lib/plinth/gate.0.json/full")).unwrap();
         let e = book.close(&mut closing("c/4/12/17")).unwrap().wait(soon()).unwrap_err();
         assert!(e.contains("could not be kept"), "{e}");

@@ -1,17 +1,21 @@
-//! Admission: how this target fences a node of a cluster, so that nothing of it reaches a medium any more.
+//! Admission: how this target fences a cluster node, so that none of the node's I/O reaches a backing store.
 //!
 //! ```text
 //!   close ─▶ logins are refused ─┬─▶ the refusal is durable ──────────────┐
 //!                                └─▶ sessions are cut on every thread ─▶ their commands have ended ─▶ Ok
 //! ```
 //!
-//! A node says in its logins which [`Life`] it is; each is refused for ever once it was fenced, and a later one of the same
-//! node is not. Initiators that know nothing of lives are shut out by their names, until the node is in the cluster again.
+//! A node names its incarnation ([`Life`]) in its logins. A fenced incarnation is refused forever, but later incarnations of the
+//! same node are not. Initiators that do not name an incarnation are refused by name until the node rejoins the cluster.
 //!
-//! Invariants: nobody is told that a node is fenced while a command of it may still change a medium, in this daemon or in one
-//! before it that was killed; what was confirmed holds over a restart and a loss of power. A file that cannot be read is an
-//! error at the start and opens nothing. If a unit of this target can move to another node, a fence is confirmed only after all
-//! members of the target's cluster enforce it too.
+//! Invariants:
+//!
+//! - A fence is not confirmed while any of the node's commands may still change a backing store, either in this daemon or in a
+//!   killed previous one.
+//! - A confirmed fence survives a restart and a power failure. An unreadable state file is an error at startup, and never admits
+//!   anyone.
+//! - If a LUN of this target can move to another node, a fence is confirmed only after all members of the target's cluster
+//!   enforce it too.
 
 mod book;
 
@@ -30,32 +34,32 @@ use crate::engine::Shared;
 use crate::engine::mail::Mail;
 use crate::keeper::Keeper;
 
-/// Between two looks at what is still under way: first, and at most.
+/// The initial and maximum intervals for polling the commands still in flight.
 const PAUSES: (Duration, Duration) = (Duration::from_micros(500), Duration::from_millis(10));
-/// Nobody knows what it had under way.
+/// The error after shutdown, when it is unknown what the target had in flight.
 const ENDED: &str = "the target has ended";
 /// How long one attempt to enforce the cluster's fences waits for commands and for the disk.
 const ENFORCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an unfence waits for the other members, which apply it later if they miss it.
 const UNFENCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Units that an error names.
+/// Maximum number of LUNs named in an error.
 const NAMED_MAX: usize = 8;
 
-/// What one thread did for a fence, and what it still has.
+/// One thread's progress in enforcing a fence.
 #[derive(Debug, Default)]
 pub(crate) struct Swept {
-    /// Sessions that were there.
+    /// The number of the fenced node's sessions that were found.
     pub sessions: usize,
-    /// Commands of theirs.
+    /// The number of those sessions' commands.
     pub commands: usize,
-    /// Nothing is left.
+    /// Whether all of them have ended.
     pub over: bool,
-    /// Units that commands still work on.
+    /// The LUNs that still have commands running.
     pub units: Vec<String>,
 }
 
-/// See the module. A handle, to be cloned; all calls wait on the calling thread. It may outlive the daemon, and keeps nothing of
-/// it open.
+/// A cloneable handle for fencing and unfencing nodes. All calls block the calling thread. The handle may outlive the daemon, and
+/// keeps none of its resources open.
 #[derive(Clone)]
 pub struct Admission {
     book: Arc<Book>,
@@ -67,18 +71,18 @@ impl Admission {
         Admission { book: Arc::clone(&shared.admission), shared: Arc::downgrade(shared) }
     }
 
-    /// Fences a node: all of its lives up to `last`, and the initiators of these names as far as they name no life.
+    /// Fences a node: all of its incarnations up to `last`, and the named initiators if they name no incarnation.
     ///
-    /// From now on their logins are refused, those under way included, and their sessions are ended. Ok comes when this is
-    /// durable and every command of theirs has ended that might still touch a medium: also what the kernel works on, copies
-    /// between units, and work that goes on behind a command. A sanitize or format operation of theirs is given up, and the
-    /// unit says so to everybody.
+    /// From now on their logins are refused, including those in progress, and their sessions are ended. The call succeeds once
+    /// the fence is durable and all of their commands that could touch a backing store have ended. That includes I/O in the
+    /// kernel, copies between LUNs, and background work that outlives its command. A sanitize or format operation of theirs is
+    /// abandoned, and the LUN reports that to all initiators.
     ///
-    /// An error after `limit` says which unit does not let go of a command. The logins stay refused; asked again it goes on
-    /// waiting. Any number may be closed at a time, and closing again does no harm.
+    /// After `limit`, the call fails with an error that names the LUNs with unfinished commands. The logins stay refused, and
+    /// calling again resumes the wait. Any number of nodes may be fenced concurrently, and fencing a node again is harmless.
     ///
-    /// Persistent reservations and registrations of the node stay as they are: they belong to the nexus, and to preempt them
-    /// is for those who use them (fence_scsi).
+    /// The node's persistent reservations and registrations are left unchanged. They belong to the nexus, and preempting them is
+    /// up to their users (fence_scsi).
     pub fn close(&self, last: &Life, initiators: &[String], limit: Duration) -> Result<(), String> {
         let began = Instant::now();
         let mut closing = Closing::new(last, initiators)?;
@@ -103,8 +107,8 @@ impl Admission {
         Ok(())
     }
 
-    /// The node is in the cluster again, as `back`: initiators that were shut out by their names are let in. Its fenced lives
-    /// stay refused.
+    /// Unfences a node that has rejoined the cluster as `back`: initiators that were refused by name are admitted again. Its
+    /// fenced incarnations stay refused.
     pub fn open(&self, back: &Life) -> Result<(), String> {
         self.book.open_for(back)?;
         if let Some(keeper) = self.keeper()
@@ -116,8 +120,8 @@ impl Admission {
         Ok(())
     }
 
-    /// Refuses the nodes that were fenced at any target of this cluster, and waits until their commands have ended. A target that
-    /// has ended has nothing to do.
+    /// Refuses the nodes that were fenced at any target of this cluster, and waits until their commands have ended. Does nothing
+    /// if the target has shut down.
     pub(crate) fn enforce(&self, entries: &[FenceEntry]) -> Result<(), String> {
         let until = Instant::now() + ENFORCE_TIMEOUT;
         let Some(stored) = self.book.add(entries) else { return Ok(()) };
@@ -132,7 +136,7 @@ impl Admission {
         self.shared.upgrade()?.config.keeper.clone()
     }
 
-    /// Why a login of this life is refused; none where it is not.
+    /// Why logins of this incarnation are refused. `None` if they are not.
     pub fn is_closed(&self, life: &Life) -> Option<String> {
         let last = self.book.refuses(life)?;
         let until = if last.incarnation.0 == u64::MAX {
@@ -143,17 +147,17 @@ impl Admission {
         Some(format!("node {} of {} is fenced up to {until}epoch {}", last.node, last.cluster, last.epoch))
     }
 
-    /// Every node that is fenced, or was.
+    /// All nodes that are or were fenced.
     pub fn closed(&self) -> Vec<Closed> {
         self.book.closed()
     }
 
-    /// Logins that were refused since the start.
+    /// The number of logins refused since startup.
     pub fn refused(&self) -> u64 {
         self.book.refused()
     }
 
-    /// Ends all that is theirs on every thread; what there was of it.
+    /// Ends the fenced node's sessions and commands on all threads, and returns how many there were.
     fn drain(&self, closing: &Arc<Closing>, until: Instant) -> Result<Swept, String> {
         let mut first = None;
         let mut pause = PAUSES.0;
@@ -171,7 +175,7 @@ impl Admission {
         }
     }
 
-    /// Asks every thread once.
+    /// Sends the fence to every thread once, and collects their progress.
     fn sweep(&self, closing: &Arc<Closing>, until: Instant) -> Result<Swept, String> {
         let shared = self.shared.upgrade().ok_or(ENDED)?;
         let posts = shared.posts();
@@ -194,7 +198,8 @@ impl Admission {
         let mut silent: Vec<usize> = (0..posts.len()).collect();
         let mut all = Swept { over: true, ..Swept::default() };
         while !silent.is_empty() {
-            // A thread answers within its turn, unless a medium holds it: it has a moment also where the time is over.
+            // A thread replies within one loop iteration unless a backing store blocks it, so allow a moment even after the
+            // deadline.
             let left = until.saturating_duration_since(Instant::now()).max(PAUSES.1);
             match answers.recv_timeout(left) {
                 Ok((index, part)) => {
