@@ -1,4 +1,5 @@
-//! The file and the target behind the fences that travel with the cluster's units; [`target_cluster`] has the protocol.
+//! Persists the fences that are replicated with the cluster's LUNs, and applies them to the target. [`target_cluster`] has the
+//! protocol.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
@@ -10,13 +11,13 @@ use target_control::admission::Closed;
 
 use crate::Admission;
 
-/// The table's file, below the root.
+/// The table's file, relative to the root.
 const FILE: &str = "/var/lib/plinth/cluster/fences.json";
 
-/// See the module.
+/// The replicated fence table's file, and the target that enforces it.
 pub(crate) struct FenceStore {
     path: PathBuf,
-    /// The admission of the target that started last.
+    /// The fencing handle of the most recently started target.
     target: Mutex<Option<Admission>>,
 }
 
@@ -29,7 +30,7 @@ impl FenceStore {
         *lock(&self.target) = Some(admission);
     }
 
-    /// The fences that the target has stored itself.
+    /// The fences that the target has persisted itself.
     pub fn of_target(&self) -> Vec<Closed> {
         lock(&self.target).iter().flat_map(Admission::closed).collect()
     }
@@ -39,7 +40,7 @@ impl FenceStore {
         FenceTable::new(RandomState::new().hash_one(FILE))
     }
 
-    /// The stored table. None if the file is corrupt, which is logged.
+    /// The persisted table. `None` if the file is corrupt, which is logged.
     pub fn read(&self) -> Option<FenceTable> {
         let corrupt = |path: &Path| format!("{}: it has too many or invalid entries", path.display());
         let problem = match state::read::<FenceTable>(&self.path) {
@@ -52,8 +53,8 @@ impl FenceStore {
         None
     }
 
-    /// Stores the table, and has the target refuse its nodes and finish their commands. A target that starts later asks for
-    /// the table again.
+    /// Persists the table, and makes the target refuse the listed nodes and drain their commands. A target that starts later
+    /// requests the table again.
     pub fn enforce(&self, table: &FenceTable) -> Result<(), String> {
         state::write_reserved(&self.path, table, 0o600).map_err(|error| error.to_string())?;
         let target = lock(&self.target).clone();

@@ -1,5 +1,5 @@
-//! The threads and the file around [`target_cluster::Machine`]. They outlive the target: a node keeps what the cluster's units must
-//! remember whether it serves any or not.
+//! The threads and the state file that drive [`target_cluster::Machine`]. They outlive the target, because a node persists the
+//! state of the cluster's LUNs whether or not it serves any.
 //!
 //! ```text
 //!   workers, control plane ── Input ──▶ "units" ──▶ "units-send" ──▶ the group
@@ -7,7 +7,8 @@
 //!                      "units-hear" ─────┘
 //! ```
 //!
-//! "units" waits for nothing but input. What is queued for it is bounded by the tasks that wait for its answers, and by [`HEARD_MAX`].
+//! The "units" thread blocks only on its input. Its queue is bounded by the number of tasks that wait for its replies, and by
+//! [`HEARD_MAX`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -28,63 +29,63 @@ use target_cluster::{
 use crate::Admission;
 use crate::fences::FenceStore;
 
-/// Where it is kept, below the root.
+/// The state file, relative to the root.
 const FILE: &str = "/var/lib/plinth/cluster/units.json";
-/// Until a group that could not be joined, or a write that failed, is tried again.
+/// The delay before retrying a failed group join or a failed write.
 const AGAIN: Duration = Duration::from_secs(1);
 /// How long the control plane waits for the other nodes.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// A node that may not act for longer has lost its quorum, and its initiators are to look for another way.
+/// A node without a valid lease for longer than this has lost quorum, and its initiators should use another path.
 const SUSPENDED_MAX: Duration = Duration::from_secs(3);
-/// A message that finds no room for so long ends the stay in the group.
+/// If a message cannot be queued for this long, the node leaves the group.
 const SEND_MAX: Duration = Duration::from_secs(600);
-/// Between two looks whether the group was left.
+/// The interval between checks whether the node has left the group.
 const HEAR_MAX: Duration = Duration::from_secs(10);
 
-/// News that wait for "units". Further ones stay with the group, which has its own limit.
+/// Maximum number of group events queued for the "units" thread. Further events stay in the group, which has its own limit.
 const HEARD_MAX: usize = 1024;
-/// Words that wait for room in the group. One more ends the stay.
+/// Maximum number of messages waiting to be sent to the group. Beyond that, the node leaves the group.
 const WORDS_MAX: usize = 16 * 1024;
 
-/// The node's cluster.
+/// The interface to the node's cluster.
 pub trait Cluster: Send + Sync {
-    /// Whether the node is to be in one.
+    /// Whether the node is configured to be in a cluster.
     fn is_configured(&self) -> bool;
     /// The name in cluster.conf.
     fn name(&self) -> Option<String>;
     /// Whether cluster.conf has a target that moves between nodes.
     fn has_moving_target(&self) -> bool;
-    /// This node, and all that cluster.conf names.
+    /// This node's ID, and the IDs of all nodes in cluster.conf.
     fn nodes(&self) -> Result<(NodeId, BTreeSet<NodeId>), String>;
-    /// Becomes a member of a group, until that is dropped.
+    /// Joins a group. The membership ends when the result is dropped.
     fn join(&self, group: &str) -> Result<Arc<dyn Member>, String>;
 }
 
-/// A membership in a group: see [`ha_node::group`].
+/// A membership in a group. See [`ha_node::group`].
 pub trait Member: Send + Sync {
-    /// The next thing that it hears; none where nothing came in that time.
+    /// The next group event, or `None` on timeout.
     fn next(&self, patience: Duration) -> Option<News>;
-    /// Sends to all members; waits for room.
+    /// Sends a message to all members, waiting for queue space if necessary.
     fn send(&self, message: &[u8], limit: Duration) -> Result<(), SendError>;
-    /// All is given up after an eviction.
+    /// Reports that everything has been released after an eviction.
     fn released(&self);
-    /// Until when this node may act.
+    /// When this node's lease expires.
     fn acts_until(&self) -> Mono;
 }
 
 /// Receives the result of [`Keeper::share_fence`].
 pub(crate) type Confirmation = Receiver<Result<(), Refusal>>;
 
-/// What the engine is to do with a unit.
+/// An operation that the engine must perform on a LUN.
 #[derive(Clone, Debug)]
 pub(crate) enum Order {
     /// Abort these tasks.
     Abort(Victims),
-    /// End its sessions without a word, and all of its tasks.
+    /// Drop the LUN's sessions without sending any PDU, and end all of its tasks.
     Cut,
 }
 
-/// An order is done when the last one who works on it drops this.
+/// A guard that reports an order as finished when its last holder drops it.
 pub(crate) struct Underway(Sender<Input>, Mutex<Option<Event>>);
 
 impl Drop for Underway {
@@ -95,26 +96,26 @@ impl Drop for Underway {
     }
 }
 
-/// Has the engine carry out orders for one unit.
+/// Passes orders for one LUN to the engine.
 pub(crate) type Engine = Box<dyn Fn(Order, Arc<Underway>) + Send>;
 
 enum Input {
     Event(Event),
     Open(Opening, Engine),
-    /// Of the stay of that number; none: a message of it was not sent.
+    /// An event from the membership with this number. `None` means that one of its messages could not be sent.
     Heard(u64, Option<News>),
-    /// Why the file is not written.
+    /// Why the state file cannot be written. `None` clears the error.
     Trouble(Option<String>),
-    /// Why the fences are not stored or not enforced.
+    /// Why the fences cannot be persisted or enforced. `None` clears the error.
     FenceTrouble(Option<String>),
     TargetStarted,
     Report(SyncSender<Report>),
-    /// The node has come to its cluster.
+    /// The node has joined its cluster, or is joining it.
     Came,
 }
 
 fn put(inbox: &Sender<Input>, input: Input) {
-    // Without the thread there is nobody who could be told.
+    // If the thread has exited, nobody is left to notify.
     let _ = inbox.send(input);
 }
 
@@ -123,19 +124,19 @@ fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<(), String>
     thread.map(drop).map_err(|e| format!("no thread for the cluster's units: {e}"))
 }
 
-/// See the module.
+/// A node's store for the state of the cluster's LUNs and fences.
 pub struct Keeper {
     cluster: Box<dyn Cluster>,
     path: PathBuf,
     inbox: Sender<Input>,
-    /// Until the thread has it.
+    /// The receiving end of the queue, until the thread takes it.
     inputs: Mutex<Option<Receiver<Input>>>,
     member: RwLock<Option<Arc<dyn Member>>>,
-    /// The node may act until then at least, nanoseconds: commands look here first.
+    /// The node's lease is valid at least until this time, in nanoseconds. Commands check this first.
     until: AtomicU64,
-    /// It has been suspended for longer than [`SUSPENDED_MAX`].
+    /// Set when the node has been suspended for longer than [`SUSPENDED_MAX`].
     is_shut: AtomicBool,
-    /// The units of this node by their names in the cluster, and what they are called here.
+    /// Maps the cluster-wide names of this node's LUNs to their local names.
     names: Mutex<BTreeMap<String, String>>,
     seats: AtomicU64,
     fences: FenceStore,
@@ -148,7 +149,7 @@ impl fmt::Debug for Keeper {
 }
 
 impl Keeper {
-    /// Nothing runs before [`Keeper::came`].
+    /// Creates the store. No thread runs before [`Keeper::came`].
     pub fn new(root: &Root, cluster: Box<dyn Cluster>) -> Arc<Keeper> {
         let (inbox, inputs) = channel();
         let (member, until, is_shut, names, seats) = Default::default();
@@ -157,13 +158,13 @@ impl Keeper {
         Arc::new(Keeper { cluster, path, inbox, inputs, member, until, is_shut, names, seats, fences })
     }
 
-    /// The node's target has started. It serves no unit of the cluster before it refuses all fenced nodes.
+    /// Reports that the node's target has started. It serves no clustered LUN until it refuses all fenced nodes.
     pub(crate) fn target_started(&self, admission: Admission) {
         self.fences.set_target(admission);
         put(&self.inbox, Input::TargetStarted);
     }
 
-    /// Sends a change of the target's fences to the other members. If another member can take over a unit of this target, returns
+    /// Sends a change of the target's fences to the other members. If another member can take over a LUN of this target, returns
     /// a receiver for their confirmation.
     pub(crate) fn share_fence(self: &Arc<Self>, change: FenceChange) -> Result<Option<Confirmation>, String> {
         if !self.cluster.is_configured() {
@@ -201,7 +202,7 @@ impl Keeper {
         Err(format!("the other nodes of this target's cluster do not refuse the node yet: {why}"))
     }
 
-    /// The node is in its cluster, or on its way there.
+    /// Reports that the node has joined its cluster or is joining it, and starts the thread if necessary.
     pub fn came(self: &Arc<Self>) -> Result<(), String> {
         if let Some(inputs) = lock(&self.inputs).take() {
             let keeper = Arc::clone(self);
@@ -211,7 +212,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// What this node knows; none where it has never been in a cluster.
+    /// This node's view of the cluster's LUNs. `None` if it has never been in a cluster.
     pub fn report(&self) -> Option<Report> {
         if lock(&self.inputs).is_some() {
             return None;
@@ -221,7 +222,7 @@ impl Keeper {
         told.recv_timeout(PATIENCE).ok()
     }
 
-    /// Has the latest file of the nodes that are there count, and waits until it does.
+    /// Makes the cluster use the latest state file among the present nodes, and waits until that takes effect.
     pub fn accept(&self) -> Result<(), String> {
         let report = || self.report().ok_or("this node is in no cluster");
         let first = report()?;
@@ -240,7 +241,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Has the cluster forget a unit that nobody serves.
+    /// Deletes the cluster's state for a LUN that no node serves.
     pub fn forget(&self, name: &str) -> Result<(), String> {
         if let Some(why) = self.report().map_or(Some("this node is in no cluster".into()), |r| r.unknown) {
             return Err(why);
@@ -251,10 +252,10 @@ impl Keeper {
         }
     }
 
-    /// None: there is no answer yet. Without quorum none is waited for.
+    /// Sends a request and waits for its result, or returns `None` if there is none yet. Does not wait without quorum.
     fn ask(&self, input: impl FnOnce(Told) -> Input) -> Option<Result<(), Refusal>> {
         let (tell, told) = sync_channel(1);
-        // Who asked may have given up.
+        // The requester may have timed out.
         put(&self.inbox, input(Box::new(move |result| tell.send(result).unwrap_or_default())));
         let is_in = self.member.read().unwrap_or_else(PoisonError::into_inner).is_some();
         told.recv_timeout(PATIENCE * u32::from(is_in && !self.is_shut.load(Ordering::Acquire))).ok()
@@ -271,13 +272,13 @@ impl Keeper {
         now < until
     }
 
-    /// Whether this node has any unit of the cluster.
+    /// Whether this node has any clustered LUN.
     pub(crate) fn is_used(&self) -> bool {
         !lock(&self.names).is_empty()
     }
 
-    /// Makes a new unit, which is called `own` here, the cluster's unit `name`. Where the cluster can say so at once, it is served or refused
-    /// afterwards; otherwise its commands wait.
+    /// Registers a new LUN, locally named `own`, as the clustered LUN `name`. If the cluster can decide immediately, the LUN is
+    /// served or refused on return. Otherwise its commands wait.
     pub(crate) fn tie(
         self: &Arc<Self>,
         (name, is_shared): (&str, bool),
@@ -307,7 +308,7 @@ impl Keeper {
     }
 }
 
-/// What a unit has of the keeper.
+/// A LUN's link to the store.
 #[derive(Debug)]
 struct Link {
     keeper: Arc<Keeper>,
@@ -325,14 +326,14 @@ impl scsi::cluster::Cluster for Link {
     }
 }
 
-/// A unit is the cluster's. It is dropped once none of its tasks runs, and then another node may have the unit.
+/// A LUN's registration with the cluster. Drop it once none of the LUN's tasks is running; another node may then serve the LUN.
 pub(crate) struct Tied {
     link: Link,
     name: String,
 }
 
 impl Tied {
-    /// Whether a session would have its commands answered, at once or in a moment.
+    /// Whether a session's commands would be answered, now or in a moment.
     pub fn takes_logins(&self) -> bool {
         self.link.is_served.load(Ordering::Acquire) && !self.link.keeper.is_shut.load(Ordering::Acquire)
     }
@@ -341,35 +342,35 @@ impl Tied {
 impl Drop for Tied {
     fn drop(&mut self) {
         let Link { keeper, seat, .. } = &self.link;
-        // Without an answer the others hear of it later, or lose this node.
+        // If no reply comes, the other nodes either get the message later or see this node fail.
         keeper.ask(|told| Input::Event(Event::Close(*seat, told)));
         lock(&keeper.names).remove(&self.name);
     }
 }
 
-/// What is said to the group, in order.
+/// An item to send to the group, in order.
 enum Word {
     Message(Vec<u8>),
     Released,
 }
 
-/// A stay in the group.
+/// One period of group membership.
 struct Stay {
     number: u64,
     words: SyncSender<Word>,
-    /// One for each of its news that is in the inbox.
+    /// Holds one token for each of this membership's events in the inbox.
     heard: Receiver<()>,
     is_over: Arc<AtomicBool>,
 }
 
-/// The thread "units".
+/// The state of the "units" thread.
 struct Driver {
     keeper: Arc<Keeper>,
     machine: Machine,
     engines: BTreeMap<Seat, Engine>,
     stay: Option<Stay>,
     stays: u64,
-    /// When the group is joined, or the sessions of a suspended node end.
+    /// When to retry joining the group, or to end the sessions of a suspended node.
     due: Option<Instant>,
     trouble: Option<String>,
     fence_trouble: Option<String>,
@@ -434,7 +435,7 @@ impl Driver {
             Input::Trouble(trouble) => self.trouble = trouble,
             Input::FenceTrouble(trouble) => self.fence_trouble = trouble,
             Input::TargetStarted => self.machine.handle(Event::TargetStarted(self.keeper.fences.of_target())),
-            // Who asked may have given up.
+            // The requester may have timed out.
             Input::Report(tell) => {
                 let trouble = self.trouble.clone().or_else(|| self.fence_trouble.clone());
                 drop(tell.send(Report { trouble, ..self.machine.report() }));
@@ -540,7 +541,7 @@ impl Driver {
     }
 }
 
-/// What the threads of a stay have: the group, the way to the driver, and whether the stay is over.
+/// What the threads of a membership share: the group, the driver's queue, and whether the membership has ended.
 type Ends = (Arc<dyn Member>, Sender<Input>, Arc<AtomicBool>);
 
 fn speak(stay: u64, words: &Receiver<Word>, (member, inbox, is_over): &Ends) {
@@ -548,7 +549,7 @@ fn speak(stay: u64, words: &Receiver<Word>, (member, inbox, is_over): &Ends) {
         match word {
             Word::Released => member.released(),
             Word::Message(bytes) => match member.send(&bytes, SEND_MAX) {
-                // News say why.
+                // If the node is no longer a member, a group event gives the reason.
                 Ok(()) | Err(SendError::NoMember) => {}
                 Err(e) => {
                     tracing::error!("the cluster's units are given up on this node: {e}");
@@ -573,7 +574,7 @@ fn listen(stay: u64, room: &SyncSender<()>, (member, inbox, is_over): &Ends) {
     }
 }
 
-/// Retries until it succeeds: no fence is confirmed and no unit is opened before.
+/// Retries until it succeeds. Until then, no fence is confirmed and no LUN is opened.
 fn enforce(keeper: &Keeper, table: &FenceTable) {
     let mut has_failed = false;
     while let Err(error) = keeper.fences.enforce(table) {
@@ -588,7 +589,7 @@ fn enforce(keeper: &Keeper, table: &FenceTable) {
     put(&keeper.inbox, Input::Event(Event::Enforced));
 }
 
-/// Nothing is answered in its place: changes of reservations wait, on all nodes, until the file is written.
+/// Retries until the file is written, and never reports failure instead. Until then, reservation changes wait on all nodes.
 fn store(keeper: &Keeper, kept: &Kept) {
     let mut has_failed = false;
     while let Err(e) = state::write_reserved(&keeper.path, kept, 0o600) {

@@ -1,5 +1,5 @@
-//! The iSCSI target daemon in tgtd's place: threads, sockets and files around the control plane, and the engine that carries
-//! the sessions.
+//! The iSCSI target daemon, a replacement for tgtd: the threads, sockets and files around the control plane, and the engine that
+//! runs the sessions.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod engine;

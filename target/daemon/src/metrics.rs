@@ -1,7 +1,7 @@
 //! Metrics of the target.
 //!
-//! Those called `unit_...` are of each unit, whoever uses it: they only grow, and dashboards and alerts are made of them. The others
-//! are of one initiator's session on a unit, and end with it.
+//! The `unit_...` metrics are per LUN, across all initiators. Their counters only increase, and dashboards and alerts are built
+//! on them. The other metrics are per session and LUN, and disappear with the session.
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ use crate::engine::Admission;
 use crate::engine::EngineBackend;
 use target_control::backend::{Backend as _, IoStats, LunInfo, NexusStats};
 
-/// What a registry called `plinth_target` shows. It waits for no change of what is configured.
+/// The collector for the `plinth_target` registry. It never waits for a configuration change.
 pub(crate) struct Units(pub EngineBackend);
 
 impl fmt::Debug for Units {
@@ -25,7 +25,7 @@ impl fmt::Debug for Units {
 
 type Labels = Vec<(&'static str, String)>;
 
-/// Counters, with what names them.
+/// A set of counters and their labels.
 struct Row {
     labels: Labels,
     stats: NexusStats,
@@ -45,15 +45,15 @@ impl Row {
     }
 }
 
-/// A moment of the target.
+/// A point-in-time sample of the target's metrics.
 #[derive(Default)]
 struct Sample {
-    /// Of each unit.
+    /// One row per LUN.
     units: Vec<Row>,
-    /// Of each session on each unit.
+    /// One row per session and LUN.
     sessions: Vec<Row>,
     state: Vec<(Labels, LunInfo)>,
-    /// Sessions of each target.
+    /// The number of sessions of each target.
     counts: Vec<(Labels, usize)>,
 }
 
@@ -122,7 +122,7 @@ fn gauge<T>(
     rows.iter().try_for_each(|(labels, row)| metric.encode_family(labels)?.encode_gauge(&value(row)))
 }
 
-/// Commands, bytes, errors and latencies, in families whose names begin with `prefix`.
+/// Encodes commands, bytes, errors and latencies as metric families whose names begin with `prefix`.
 fn traffic(
     encoder: &mut DescriptorEncoder<'_>,
     prefix: &str,

@@ -1,4 +1,4 @@
-//! Who uses the targets, and how much.
+//! Reports the targets' sessions and traffic.
 
 use std::collections::BTreeMap;
 
@@ -6,20 +6,20 @@ use target_control::backend::{Backend as _, NexusStats, SessionView};
 
 use crate::engine::EngineBackend;
 
-/// It waits for no change of what is configured.
+/// A read-only view of the targets' activity. It never waits for a configuration change.
 pub struct Onlooker(pub(crate) EngineBackend);
 
-/// Of one target.
+/// The activity of one target.
 #[derive(Debug, Default)]
 pub struct Activity {
-    /// Those that there are now.
+    /// The current sessions.
     pub sessions: Vec<SessionView>,
-    /// Of all of its units, also by sessions that are over.
+    /// The totals over all of the target's LUNs, including ended sessions.
     pub stats: NexusStats,
 }
 
 impl Onlooker {
-    /// By the names of the targets.
+    /// The activity of each target, by name.
     pub fn activity(&self) -> BTreeMap<String, Activity> {
         let (stats, counts) = (self.0.all_stats(), self.0.session_counts());
         let mut all = BTreeMap::new();
@@ -27,7 +27,7 @@ impl Onlooker {
             let mut activity = Activity::default();
             let units = target.luns.iter().filter_map(|(_, handle)| stats.get(handle));
             units.flatten().for_each(|stats| activity.stats.add(stats));
-            // That is a question to each worker.
+            // Listing sessions queries every worker, so skip it if there are none.
             if counts.get(&target.name).is_some_and(|count| *count > 0) {
                 activity.sessions = self.0.sessions(target.tid);
             }

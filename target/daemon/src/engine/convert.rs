@@ -1,4 +1,4 @@
-//! Between the words of tgtadm and those of the SCSI and session machines.
+//! Converts between tgtadm's settings and the types of the SCSI and session state machines.
 
 use base::text::shown;
 use block::BlockDevice;
@@ -11,8 +11,8 @@ use target_control::backend::{
 };
 use target_control::params::{DIGEST_CRC32C, DIGEST_NONE, Key, TargetParams};
 
-/// What a target negotiates: what the administrator gave, and where nothing was given the best that this target does,
-/// which is more than tgt's defaults.
+/// A target's negotiation settings. Keys that the administrator did not set get the best values that this target supports, which
+/// exceed tgt's defaults.
 pub(super) fn negotiation(params: &TargetParams) -> Settings {
     let mut settings = Settings::default();
     settings.session.error_recovery_level = 2;
@@ -34,7 +34,7 @@ pub(super) fn negotiation(params: &TargetParams) -> Settings {
             Key::DataDigest => settings.data_digest = digests(value),
             // See [`max_queue_cmd`].
             Key::MaxQueueCmd => {}
-            // Taken as tgt takes them, and without an effect here.
+            // Accepted for compatibility with tgt, but ignored.
             Key::DataPDUInOrder
             | Key::DataSequenceInOrder
             | Key::IFMarker
@@ -56,13 +56,13 @@ fn digests(bits: u32) -> Vec<DigestKind> {
     named.into_iter().filter(|(bit, _)| bits & bit != 0).map(|(_, kind)| kind).collect()
 }
 
-/// Commands in flight of one session.
+/// Maximum number of commands in flight per session.
 pub(super) fn max_queue_cmd(params: &TargetParams) -> u32 {
     let most = base::limits::COMMANDS_PER_SESSION_MAX;
     if params.is_given(Key::MaxQueueCmd) { params.get(Key::MaxQueueCmd).clamp(1, most) } else { most }
 }
 
-/// A unit's configuration.
+/// A LUN's configuration for the SCSI layer.
 pub(super) fn lu_config(spec: &LunSpec) -> LuConfig {
     LuConfig {
         kind: match spec.device_type {
@@ -98,7 +98,7 @@ pub(super) fn lu_config(spec: &LunSpec) -> LuConfig {
     }
 }
 
-/// What follows from the unit's device: other nodes may have it, too, and it may take no writes for a while.
+/// The LUN settings that depend on its device, which may be shared with other nodes or temporarily read-only.
 pub(super) fn of_device(device: &dyn BlockDevice) -> LuChange {
     let common = device.common();
     let (at_once, place) = common.map_or((false, 0), |common| (common.at_once, common.place));
@@ -106,8 +106,8 @@ pub(super) fn of_device(device: &dyn BlockDevice) -> LuChange {
     LuChange { at_once: Some(at_once), place: Some(place), is_protected, ..LuChange::default() }
 }
 
-/// An NAA designator of the extended IEEE form without a company's number, as tgt makes it, from all the bits of the
-/// identity that fit (SPC-4 7.8.6.6.5); or the one that was given.
+/// The configured NAA designator, or else one generated as tgt does it: the IEEE extended format without a company ID, filled
+/// with as many bits of the identity as fit (SPC-4 7.8.6.6.5).
 pub(super) fn naa(spec: &LunSpec) -> [u8; 16] {
     if let Some(given) = spec.naa.as_deref().and_then(target_control::reach::naa) {
         return given;
@@ -120,7 +120,7 @@ pub(super) fn naa(spec: &LunSpec) -> [u8; 16] {
     naa
 }
 
-/// WCE of the caching page that the administrator gave; on without one.
+/// The WCE bit of the configured caching page. Without such a page, the write cache is on.
 pub(super) fn write_cache(spec: &LunSpec) -> bool {
     let given = spec.mode_pages.iter().rev().find(|p| p.page == 8 && p.subpage == 0);
     given.and_then(|p| p.data.first()).is_none_or(|b| b & 0x04 != 0)
@@ -130,11 +130,11 @@ fn mode_page(page: &ModePage) -> scsi::ModePage {
     scsi::ModePage { page: page.page, subpage: page.subpage, data: page.data.clone() }
 }
 
-/// One change of tgtadm as the unit takes it; none for what does not concern the SCSI side.
+/// Converts a tgtadm change for the SCSI layer. `None` if the change does not affect that layer.
 pub(super) fn lu_change(change: &LunChange, spec: &LunSpec) -> Option<LuChange> {
     let none = LuChange::default();
     Some(match change {
-        // The others may follow from the one that was given.
+        // The other identifiers may be derived from the one that was set.
         LunChange::ScsiId(_) | LunChange::ScsiSn(_) | LunChange::Naa(_) => LuChange {
             scsi_id: Some(spec.scsi_id.clone()),
             serial: Some(spec.scsi_sn.clone()),
@@ -183,7 +183,7 @@ pub(super) fn session_view(info: &SessionInfo) -> SessionView {
             cid: u32::from(c.cid),
             address: c.peer.peer.ip().to_canonical(),
             local: c.peer.local,
-            // Counters are kept a session: the first connection shows them.
+            // Counters are kept per session, and shown on the first connection.
             stats: if i == 0 { stats } else { ConnectionStats::default() },
         })
         .collect();

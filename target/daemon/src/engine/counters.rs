@@ -1,4 +1,4 @@
-//! What one initiator did on one unit, counted by its worker.
+//! I/O counters of one initiator on one LUN, maintained by its worker.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -60,20 +60,20 @@ impl Lane {
     }
 }
 
-/// What sessions did on a unit that are over: monitoring asks once a minute, and a session may have come and gone meanwhile.
+/// The totals of a LUN's ended sessions. Monitoring polls once a minute, and could otherwise miss a short session entirely.
 #[derive(Debug, Default)]
 pub(crate) struct Past(Mutex<Option<Box<Counters>>>);
 
 impl Past {
-    /// Whose they are, where an initiator's name stands.
+    /// The name shown in place of an initiator's.
     pub const NAME: &str = "(ended sessions)";
 
-    /// A session is over, or has the unit no more.
+    /// Adds the counters of a session that has ended or no longer has the LUN.
     pub fn add(&self, counters: &Counters) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_default().absorb(counters);
     }
 
-    /// All of it, as that of session 0; none where there was no such session.
+    /// The totals, reported as session 0. `None` if no session has ended.
     pub fn view(&self) -> Option<NexusStats> {
         let mut past = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let past = past.as_mut()?;
@@ -82,7 +82,7 @@ impl Past {
     }
 }
 
-/// See the module.
+/// The read, write and error counters of one session on one LUN.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     read: Lane,
@@ -99,7 +99,7 @@ impl Counters {
         }
     }
 
-    /// A command began that asks for `bytes`.
+    /// Counts the start of a command that requests `bytes`.
     pub fn began(&mut self, way: Way, bytes: u64) {
         if let Some(lane) = self.lane(way) {
             lane.submitted += 1;
@@ -107,7 +107,7 @@ impl Counters {
         }
     }
 
-    /// It ended after `took`, having moved `bytes`.
+    /// Counts a command that ended after `took` and transferred `bytes`.
     pub fn ended(&mut self, now: Mono, way: Way, bytes: u64, took: Duration) {
         if let Some(lane) = self.lane(way) {
             lane.done += 1;
@@ -118,14 +118,14 @@ impl Counters {
         }
     }
 
-    /// Takes over what a session did that is over.
+    /// Adds the counters of an ended session.
     fn absorb(&mut self, other: &Counters) {
         self.read.absorb(&other.read);
         self.write.absorb(&other.write);
         self.errors += other.errors;
     }
 
-    /// Reads and writes, for show.
+    /// The read and write statistics, for display.
     pub fn view(&mut self, now: Mono) -> (IoStats, IoStats) {
         (view(&mut self.read, now), view(&mut self.write, now))
     }

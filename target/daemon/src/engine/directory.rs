@@ -1,4 +1,4 @@
-//! What logins ask, answered from the shared snapshot.
+//! Answers the queries of logins from the shared snapshot.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::shared::Shared;
 use target_control::backend::{AuthSnapshot, Portal, Redirect, Snapshot, TargetSnapshot};
 use target_control::reach::group_at;
 
-/// See the module.
+/// The engine's implementation of the session layer's directory.
 pub(crate) struct SharedDirectory(pub Arc<Shared>);
 
 impl Directory for SharedDirectory {
@@ -27,7 +27,8 @@ impl Directory for SharedDirectory {
         if snapshot.discovery.is_closed() {
             return Vec::new();
         }
-        // The daemon may listen at addresses that none of those with portals of their own has: nothing is told of them there.
+        // The daemon may also listen on addresses that no target has as its own portal. On those, hide the targets that have
+        // their own portals.
         let is_served_here =
             snapshot.targets.iter().any(|t| group_at(t.params.portals(), who.local).is_some());
         let visible = snapshot.targets.iter().filter(|t| is_served_here || t.params.portals().is_empty());
@@ -38,8 +39,8 @@ impl Directory for SharedDirectory {
     fn login(&self, who: &Who, target: &str) -> Result<TargetLogin, LoginRefusal> {
         let snapshot = self.0.snapshot();
         if !snapshot.online || snapshot.targets.is_empty() {
-            // After a restart, until `tgt-admin -e` has made the targets: initiators come again after this answer, and give
-            // their disks up after "not found".
+            // This happens after a restart, until `tgt-admin -e` has created the targets. Initiators retry after "unavailable",
+            // but abandon their disks after "not found".
             return Err(LoginRefusal::Unavailable);
         }
         let services = &self.0.config.services;
@@ -48,7 +49,7 @@ impl Directory for SharedDirectory {
         if !found.acl.admits(who.initiator.as_str(), who.peer.ip()) {
             let (initiator, ip) = (&who.initiator, who.peer.ip());
             tracing::warn!("{}: {initiator} at {ip} is not in the access list", found.name);
-            // The same as for none: who may not see a target cannot find out by trying names either.
+            // Reply as if the target did not exist, so that an unauthorized initiator cannot probe for names.
             return Err(LoginRefusal::NotFound);
         }
         let portal_group = group_at(found.portals(), who.local);
@@ -116,7 +117,7 @@ fn policy(auth: &AuthSnapshot) -> AuthPolicy {
     }
 }
 
-/// The portals that `who` can use: a wildcard portal is reached at the address that the connection came to.
+/// The portals that `who` can use. A wildcard portal is reported with the connection's local address.
 fn portals(snapshot: &Snapshot, target: &TargetSnapshot, who: &Who) -> Vec<(PortalAddress, u16)> {
     let mut found: Vec<(PortalAddress, u16)> = Vec::new();
     let elsewhere = target.served.iter().flat_map(|served| &served.portals_elsewhere);

@@ -1,4 +1,4 @@
-//! One worker's part of a fence: see [`crate::engine::admission`].
+//! One worker's share of enforcing a fence. See [`crate::engine::admission`].
 
 use target_session::{CloseHow, SessionId};
 
@@ -6,9 +6,9 @@ use super::admission::{Closing, Swept};
 use super::worker::{Worker, with_machine};
 
 impl Worker {
-    /// Cuts the sessions that `closing` concerns, and looks at what is left of them. No login of theirs passes the admission any more
-    /// when this is asked, so that none is made after it; a session is there until the last of its commands has ended, also of
-    /// those that this worker has not begun yet.
+    /// Drops the sessions that `closing` matches, and reports what is left of them. Their logins are already refused when this is
+    /// called, so no new session can appear. A session exists until its last command has ended, including commands that this
+    /// worker has not started yet.
     pub fn fence(&mut self, closing: &Closing) -> Swept {
         let mut theirs: Vec<SessionId> = Vec::new();
         let mut swept = Swept::default();
@@ -27,7 +27,7 @@ impl Worker {
             closing.concerns(party.life.as_ref(), &party.initiator.name)
         });
         let tasks: Vec<usize> = tasks.map(|(key, _)| key).collect();
-        // Also what goes on without its command, and after its session.
+        // Include background work that outlives its command or its session.
         let end: Vec<usize> =
             tasks.iter().copied().filter(|&key| self.tasks.get(key).is_some_and(|t| !t.settles())).collect();
         self.end_tasks(&end);
@@ -39,7 +39,7 @@ impl Worker {
         swept
     }
 
-    /// Ends everything that it has with others; true once nothing of that runs any more.
+    /// Ends all sessions, sockets and tasks. Returns true once none of them is running.
     pub fn leave(&mut self) -> bool {
         let sessions: Vec<SessionId> = self.machine.sessions().map(|s| s.id).collect();
         for &id in &sessions {

@@ -1,4 +1,4 @@
-//! The target's part in the health verdict: requests that a device does not answer, and backing files that were replaced.
+//! The target's input to the health verdict: requests that a device does not complete, and backing files that were replaced.
 
 use std::collections::HashMap;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -12,7 +12,7 @@ use target_control::backend::LunHandle;
 use super::shared::Unit;
 use super::worker::Worker;
 
-/// How often a worker that has tasks looks for old ones.
+/// How often a worker with tasks checks for stalled ones.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The default command timeout of Linux and VMware initiators.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,7 +26,7 @@ fn probe(unit: &Unit) -> Probe {
     })
 }
 
-/// The units for which one worker has an old request.
+/// The LUNs on which one worker has a long-running request.
 #[derive(Default)]
 pub(super) struct Stalls {
     checked: Mono,
@@ -62,7 +62,7 @@ impl Worker {
     }
 }
 
-/// The file or block device that a unit has opened by its path.
+/// The file or block device that a LUN has opened by path.
 #[derive(Clone)]
 pub(crate) struct BackingFile {
     path: PathBuf,
@@ -77,12 +77,12 @@ fn identity(path: &Path) -> std::io::Result<(u64, u64)> {
 }
 
 impl BackingFile {
-    /// Remembers what `path` is, right after `unit` has opened it.
+    /// Records the identity of `path`, right after `unit` has opened it.
     pub fn opened(unit: &Unit, path: &Path) -> Option<BackingFile> {
         Some(BackingFile { path: path.to_owned(), identity: identity(path).ok()?, probe: probe(unit) })
     }
 
-    /// Reports it if the path no longer leads to the open file. Writes to a deleted file are lost when the daemon ends.
+    /// Reports a failure if the path no longer leads to the open file. Writes to a deleted file are lost when the daemon exits.
     pub fn check(&self) {
         let is_same = match identity(&self.path) {
             Ok(identity) => identity == self.identity,

@@ -1,5 +1,5 @@
-//! What a unit is to initiators: which other units are the same disk, and the file that keeps what outlives the daemon
-//! (persistent reservations, a sanitize operation that has not ended).
+//! A LUN's identity: which other LUNs are the same disk to initiators, and the file for the state that outlives the daemon
+//! (persistent reservations and an unfinished sanitize operation).
 //!
 //! ```text
 //!   one disk, one identity, two targets ──▶ two paths to one disk: its reservations hold on both
@@ -7,8 +7,8 @@
 //!   one identity, two disks             ──▶ an error of the administrator's: each has a file of its own
 //! ```
 //!
-//! A file belongs to the disk that stood behind the unit when it was written. Where a new one lies at the same path, what it
-//! says is nobody's any more.
+//! A state file belongs to the disk that backed the LUN when the file was written. If a different disk appears at the same path,
+//! the state is discarded.
 
 use std::collections::HashMap;
 use std::fs::{self, Metadata};
@@ -33,11 +33,11 @@ use target_control::error::Refusal;
 /// How long the control plane waits for a write.
 const WRITE_WAIT: Duration = Duration::from_secs(10);
 
-/// What a unit keeps, as its file has it.
+/// The contents of a LUN's state file.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Kept {
-    /// What stood behind the unit, where that can be told from another one at its place.
+    /// Identifies the backing store, if it can be distinguished from a replacement at the same path.
     medium: Option<String>,
     /// [`LogicalUnit::durable_state`].
     unit: Value,
@@ -46,33 +46,33 @@ struct Kept {
 impl Stored for Kept {
     const VERSION: u32 = 1;
 
-    /// Before there were versions the unit's state was all of the file.
+    /// In the unversioned format, the LUN's state was the whole file.
     fn next(_: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
         Ok(Map::from_iter([("medium".to_owned(), Value::Null), ("unit".to_owned(), Value::Object(fields))]))
     }
 }
 
-/// What a unit is, and where it keeps its state.
+/// A LUN's identity and the name of its state file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
-    /// What stands behind it: a file's path without links, or a device of the registry.
+    /// The backing store: a canonical file path, or a device in the registry.
     disk: String,
     medium: Option<String>,
     naa: [u8; 16],
     serial: String,
-    /// The file that keeps its state.
+    /// The name of the state file.
     file: String,
 }
 
 impl Identity {
-    /// Whether both are one disk, by the same names.
+    /// Whether both are the same disk with the same identifiers.
     fn is(&self, other: &Identity) -> bool {
         (&self.disk, &self.medium, self.naa, &self.serial)
             == (&other.disk, &other.medium, other.naa, &other.serial)
     }
 }
 
-/// A unit with a disk.
+/// A LUN that has a backing store.
 struct Member {
     handle: LunHandle,
     target: String,
@@ -80,14 +80,14 @@ struct Member {
     unit: Weak<LogicalUnit>,
 }
 
-/// All units with disks.
+/// An index of all LUNs that have a backing store.
 #[derive(Default)]
 pub(crate) struct Identities(Mutex<Index>);
 
 #[derive(Default)]
 struct Index {
     by_disk: HashMap<String, Vec<Member>>,
-    /// Files in use, and by how many units.
+    /// The state files in use, and how many LUNs use each.
     files: HashMap<String, usize>,
 }
 
@@ -124,14 +124,14 @@ impl Index {
         self.by_disk.entry(identity.disk).or_default().push(member);
     }
 
-    /// A unit of another target that is the same disk to initiators, and its file.
+    /// Finds a LUN of another target that is the same disk to initiators, and its state file.
     fn twin(&self, unit: &Unit, own: &Identity) -> Option<(Arc<LogicalUnit>, String)> {
         let same = |m: &&Member| m.target != unit.target && own.is(&m.identity);
         let twin = self.by_disk.get(&own.disk)?.iter().find(same)?;
         Some((twin.unit.upgrade()?, twin.identity.file.clone()))
     }
 
-    /// The file of an identity. That of another disk with the same one is left to it.
+    /// An unused state file name for an identity. Skips the files of other disks with the same identity.
     fn free_file(&self, naa: [u8; 16]) -> String {
         let hex: String = naa.iter().map(|b| format!("{b:02x}")).collect();
         let names = std::iter::once(format!("{hex}.json")).chain((2..).map(|n| format!("{hex}.{n}.json")));
@@ -139,7 +139,7 @@ impl Index {
     }
 }
 
-/// What stands behind a unit: the same for all units on it.
+/// The canonical name of a backing store, which is the same for all LUNs on it.
 fn disk_of(path: &str, registry: &Registry) -> String {
     if let Some(disk) = remote::find(path) {
         return format!("device {}", disk.name());
@@ -150,19 +150,19 @@ fn disk_of(path: &str, registry: &Registry) -> String {
     fs::canonicalize(path).map_or_else(|_| path.to_owned(), |path| path.to_string_lossy().into_owned())
 }
 
-/// What tells a disk from another one that has its place later; none where nothing does.
+/// An ID that distinguishes a disk from a later replacement at the same path. `None` if there is no such ID.
 fn medium_of(disk: &str) -> Option<String> {
     let meta = fs::metadata(disk).ok()?;
     if meta.file_type().is_block_device() { device_name(&meta) } else { file_name(&meta) }
 }
 
-/// An inode's number is given again, but not with the same time of birth.
+/// Inode numbers are reused, but not with the same birth time.
 fn file_name(meta: &Metadata) -> Option<String> {
     let born = meta.created().ok()?.duration_since(UNIX_EPOCH).ok()?;
     Some(format!("inode {} of {}", meta.ino(), born.as_nanos()))
 }
 
-/// A logical volume has a number of its own; disks have a name in the world.
+/// Uses a logical volume's UUID, or a disk's WWID.
 fn device_name(meta: &Metadata) -> Option<String> {
     let (major, minor) = (rustix::fs::major(meta.rdev()), rustix::fs::minor(meta.rdev()));
     let at = format!("/sys/dev/block/{major}:{minor}");
@@ -176,13 +176,13 @@ impl Unit {
         self.identity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether both units are ways to one disk, whatever names they give it.
+    /// Whether both LUNs are backed by the same disk, whatever identifiers they give it.
     pub fn is_on_disk_of(&self, other: &Unit) -> bool {
         let (own, theirs) = (self.identity().clone(), other.identity().clone());
         matches!((own, theirs), (Some(own), Some(theirs)) if own.disk == theirs.disk)
     }
 
-    /// Makes durable what the unit keeps; `done` is told when it is.
+    /// Persists the LUN's state, and calls `done` when it is durable.
     pub fn keep(&self, writer: &StateWriter, done: Done) {
         let Some(Identity { file, medium, .. }) = self.identity().clone() else {
             return done(Err(IoErrorKind::Gone.into()));
@@ -193,26 +193,26 @@ impl Unit {
 }
 
 fn to_bytes(unit: &LogicalUnit, medium: Option<String>) -> Vec<u8> {
-    // It was JSON a moment ago, and is so again: there is nothing in it that could fail.
+    // Cannot fail: the state was just serialized as JSON.
     let unit = serde_json::from_slice(&unit.durable_state()).unwrap_or_default();
     state::to_bytes(&Kept { medium, unit }).unwrap_or_default()
 }
 
 impl Shared {
-    /// A unit that is on the disk at `path` already.
+    /// An existing LUN that is backed by the disk at `path`.
     pub fn on_disk(&self, path: &str) -> Option<Arc<LogicalUnit>> {
         let disk = disk_of(path, &self.config.registry);
         let index = self.identities.lock();
         index.by_disk.get(&disk)?.iter().find_map(|m| m.unit.upgrade())
     }
 
-    /// Whether a unit stands on the disk at `path`.
+    /// Whether a LUN is backed by the disk at `path`.
     pub fn is_on(&self, unit: &Unit, path: &str) -> bool {
         unit.identity().as_ref().is_some_and(|own| own.disk == disk_of(path, &self.config.registry))
     }
 
-    /// Gives a unit its identity, and what was kept of it: it is new, or has another disk or other names. Where that fails it is
-    /// what it was. For the control plane alone, which makes one change at a time.
+    /// Assigns a LUN's identity and loads its persisted state, when the LUN is new or its disk or identifiers have changed. On
+    /// failure, the LUN keeps its old identity. Only the control plane may call this, because it makes one change at a time.
     pub fn identify(&self, unit: &Unit, spec: &LunSpec) -> Result<(), Refusal> {
         let disk = match &spec.medium() {
             _ if spec.device_type != DeviceType::Disk => return Ok(()),
@@ -233,7 +233,7 @@ impl Shared {
             return Ok(());
         }
         if unit.tied().is_some() {
-            // The cluster keeps what it remembers: it has no file, and no twin.
+            // The cluster persists this LUN's state, so it has no state file and shares none with another LUN.
             (now.serial, now.file) = (String::new(), format!("none for {}", unit.name()));
             let mut index = self.identities.lock();
             before.iter().for_each(|before| index.remove(unit.handle, before));
@@ -241,7 +241,7 @@ impl Shared {
             *unit.identity() = Some(now);
             return Ok(());
         }
-        // Under another name the disk would seem whole, and be read, while it is written over.
+        // Under another identity, the disk would appear intact and be read while it is being overwritten.
         if before.as_ref().is_some_and(|before| before.disk == now.disk) && unit.lu.is_being_sanitized() {
             let name = unit.name();
             return Err(Refusal::invalid(format!(
@@ -281,7 +281,7 @@ impl Shared {
         done
     }
 
-    /// What is left there would come back with the next unit of that identity.
+    /// Removes a state file, which the next LUN with that identity would otherwise inherit.
     fn drop_file(&self, file: &str) {
         let path = self.writer.path(file);
         match fs::remove_file(&path) {
@@ -295,7 +295,7 @@ impl Shared {
         }
     }
 
-    /// All units that are the same disk to initiators as this one, which is one of them.
+    /// All LUNs that are the same disk to initiators as this one, including this one.
     pub fn paths_to(&self, unit: LunHandle) -> Arc<[LunHandle]> {
         let Some(own) = self.unit(unit).and_then(|u| u.identity().clone()) else { return [unit].into() };
         let index = self.identities.lock();
@@ -304,7 +304,8 @@ impl Shared {
         others.chain([unit]).collect()
     }
 
-    /// The unit is gone. What it keeps stays: it may be made again, as at each start of `tgt-admin -e`.
+    /// Removes a deleted LUN from the index. Its state file stays, because the LUN may be recreated, as on each run of `tgt-admin
+    /// -e`.
     pub fn forget(&self, unit: &Unit) {
         let identity = unit.identity().take();
         if let Some(identity) = identity {
@@ -312,7 +313,8 @@ impl Shared {
         }
     }
 
-    /// Brings what a unit keeps to its new file: from the one that it had, or from the daemon before this one.
+    /// Initializes a LUN's state for its new state file, either from its previous identity or from what the previous daemon
+    /// persisted.
     fn take_over(&self, unit: &Unit, before: Option<&Identity>, now: &Identity) -> Result<(), Refusal> {
         if before.is_some_and(|before| before.file == now.file) {
             return Ok(());
@@ -341,12 +343,12 @@ impl Shared {
         if kept.medium != now.medium && unit.lu.keeps_something() { self.write(unit, now) } else { Ok(()) }
     }
 
-    /// Writes what a unit keeps, and waits for the medium, but not for ever.
+    /// Writes a LUN's state, and waits a bounded time for it to reach stable storage.
     fn write(&self, unit: &Unit, identity: &Identity) -> Result<(), Refusal> {
         let (tell, done) = std::sync::mpsc::sync_channel(1);
         let (lu, medium) = (Arc::clone(&unit.lu), identity.medium.clone());
         let told = move |result: Result<(), IoError>| {
-            // The channel has room for the one answer.
+            // Cannot block: the channel has capacity for the single reply.
             let _ = tell.send(result);
         };
         self.writer.write(&identity.file, Box::new(move || to_bytes(&lu, medium)), Box::new(told));

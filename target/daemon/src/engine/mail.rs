@@ -1,4 +1,4 @@
-//! What workers are told by each other and by the control plane.
+//! The messages that workers receive from each other and from the control plane.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,74 +15,74 @@ use super::moving::Traveller;
 use crate::keeper::{Order, Underway};
 use target_control::backend::{LunHandle, NexusStats, SessionView, Tid};
 
-/// Where the answer to a control-plane question goes.
+/// The reply channel of a control plane request.
 pub(crate) type Answer<T> = SyncSender<T>;
 
-/// Whose tasks on which units are to be aborted.
+/// A request to abort the tasks of certain nexuses on certain LUNs.
 #[derive(Clone, Debug)]
 pub(crate) struct AbortOrder {
-    /// The worker that asked.
+    /// The requesting worker.
     pub from: u32,
-    /// Its job.
+    /// The requesting worker's job number.
     pub job: u64,
-    /// The units.
+    /// The LUNs whose tasks are aborted.
     pub units: Arc<[LunHandle]>,
-    /// The nexuses; none: every one.
+    /// The nexuses whose tasks are aborted. `None` means all.
     pub nexuses: Option<Arc<[NexusId]>>,
-    /// A nexus whose tasks are left alone, since its own session machine takes care of them.
+    /// A nexus whose tasks are skipped, because its own session state machine handles them.
     pub spare: Option<NexusId>,
-    /// Afterwards, close the sessions of this target that have such tasks (cold reset).
+    /// Afterwards, close this target's sessions that use the LUNs (cold reset).
     pub close: Option<Tid>,
 }
 
-/// One piece of mail.
+/// A message to a worker.
 pub(crate) enum Mail {
     /// A new connection.
     Connection { socket: OwnedFd, peer: PeerInfo },
-    /// A connection whose session lives here.
+    /// A connection whose session runs on this worker.
     Adopt { socket: Arc<OwnedFd>, peer: PeerInfo, transfer: Transfer },
-    /// A session that was another worker's.
+    /// A session that moves here from another worker.
     Session(Box<Traveller>),
-    /// A busy worker looks for one that is less so; answered by `Busy`.
+    /// A busy worker asks for this worker's load. The reply is `Busy`.
     HowBusy { from: u32 },
-    /// Thousandths of its time.
+    /// A worker's load, in thousandths of its time.
     Busy { busy: u64, from: u32 },
-    /// A task may go on.
+    /// A waiting task may continue.
     Wake { key: usize, serial: u64 },
-    /// A task's reservation state is durable, or is not.
+    /// The result of persisting a task's reservation state.
     Persisted { key: usize, serial: u64, result: Result<(), IoError> },
-    /// Abort tasks; answered by `AbortDone`.
+    /// Abort tasks. The reply is `AbortDone`.
     Abort(AbortOrder),
-    /// Another worker is done with its part of a job.
+    /// Another worker has finished its part of a job.
     AbortDone { job: u64 },
-    /// The other nodes of the cluster have done their part of a job, or will not.
+    /// The cluster's other nodes have finished their part of a job, or have failed to.
     Elsewhere { job: u64, is_done: bool },
-    /// Do something with a unit for the cluster.
+    /// Perform an operation on a LUN on behalf of the cluster.
     Order { unit: LunHandle, order: Order, underway: Arc<Underway> },
-    /// The snapshot has these targets new, changed, or not any more: bring their sessions up to it.
+    /// These targets were added, changed or removed in the snapshot: update their sessions.
     Refresh { targets: Arc<[Tid]>, answer: Answer<()> },
-    /// Listen.
+    /// Start accepting connections on a socket.
     Listen { socket: OwnedFd, address: SocketAddr, tag: u16, answer: Answer<()> },
-    /// Listen no more.
+    /// Stop listening on an address.
     Unlisten { address: SocketAddr, answer: Answer<()> },
-    /// How many tasks of the unit are in flight.
+    /// Count the LUN's tasks in flight.
     CountTasks { unit: LunHandle, answer: Answer<usize> },
-    /// Take the unit away from every session, abort its tasks, and answer when nothing here holds it any more.
+    /// Remove the LUN from every session, abort its tasks, and reply when this worker no longer uses it.
     CloseUnit { unit: LunHandle, answer: Answer<()> },
-    /// The unit's medium changed: channels are opened anew.
+    /// The LUN's backing store has changed: reopen its channel.
     ReopenUnit { unit: LunHandle, answer: Answer<()> },
-    /// Counters of the unit.
+    /// Report the LUN's counters.
     UnitStats { unit: LunHandle, answer: Answer<Vec<NexusStats>> },
-    /// Counters of all units.
+    /// Report the counters of all LUNs.
     AllStats { answer: Answer<Vec<(LunHandle, NexusStats)>> },
-    /// Sessions of a target.
+    /// List a target's sessions.
     Sessions { tid: Tid, answer: Answer<Vec<SessionView>> },
-    /// Drop a connection. Answers whether the session, and whether the connection, was here.
+    /// Drop a connection. The reply says whether the session, and the connection, were on this worker.
     DropConnection { tid: Tid, sid: u64, cid: u32, answer: Answer<(bool, bool)> },
-    /// Drop all sessions of a target, or the one of that id; answered when they are gone.
+    /// Drop all sessions of a target, or only session `sid`. The reply comes when they have ended.
     DropSessions { tid: Tid, sid: Option<u64>, answer: Answer<()> },
-    /// Ask the sessions to log out that have a connection with these ends, the target's first. Answers how many.
+    /// Ask the sessions with these (local, peer) connections to log out. The reply is their number.
     AskAway { connections: Arc<BTreeSet<(SocketAddr, SocketAddr)>>, answer: Answer<usize> },
-    /// Cut the sessions that a fence concerns, and say what is left of them; with the number of the asked.
+    /// Drop the sessions that a fence matches, and report what is left of them. `index` is the receiving worker's number.
     Fence { closing: Arc<Closing>, index: usize, answer: Answer<(usize, Swept)> },
 }

@@ -1,9 +1,9 @@
-//! What concerns more than one task: sessions coming and going, task management over all workers, units that close,
-//! and the control plane's questions.
+//! Operations that involve more than one task: session setup and teardown, task management across workers, closing LUNs, and
+//! control plane requests.
 //!
-//! A task management function, a reset, and a reservation that aborts tasks are *jobs* of the worker that started
-//! them. It sends an [`AbortOrder`] to every worker; each aborts what is its own and answers when nothing of it
-//! runs any more; with the last answer the job ends.
+//! A task management function, a reset, or a reservation command that aborts tasks is a *job* of the worker that started it. That
+//! worker sends an [`AbortOrder`] to every worker. Each one aborts its own matching tasks, and replies when none of them is
+//! running. The job ends with the last reply.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -24,43 +24,43 @@ use target_control::backend::{LunHandle, NexusStats, SessionView, TargetSnapshot
 
 /// What happens at the end of a job.
 enum After {
-    /// Answer a task management function.
+    /// Reply to a task management function.
     Tmf { tmf: TmfId, response: TmfResponse },
-    /// Go on with a task of this worker.
+    /// Resume a task of this worker.
     Task { key: usize, serial: u64 },
-    /// Tell the cluster, by dropping this.
+    /// Notify the cluster by dropping this guard.
     Cluster(Arc<Underway>),
 }
 
 /// A job that this worker started.
 struct AbortJob {
-    /// Workers that have not answered, and units whose cluster has not.
+    /// The number of outstanding replies, from workers and from clustered LUNs.
     open: usize,
     after: After,
 }
 
-/// This worker's part of somebody's job.
+/// This worker's part of a job.
 struct Part {
     from: u32,
     job: u64,
-    /// Sessions whose tasks are not gone yet.
+    /// The number of sessions whose tasks have not ended yet.
     open: usize,
 }
 
-/// Jobs, parts of jobs, and closings that wait.
+/// Unfinished jobs, parts of jobs, and close operations.
 #[derive(Default)]
 pub(super) struct Jobs {
     last: u64,
     own: HashMap<u64, AbortJob>,
     parts: HashMap<u64, Part>,
     closing_units: Vec<(LunHandle, Answer<()>)>,
-    /// Units whose sessions were cut, and whose tasks are not gone yet.
+    /// LUNs whose sessions were dropped, but whose tasks have not ended yet.
     pub cuts: Vec<(LunHandle, Arc<Underway>)>,
     closing_targets: Vec<(Tid, Option<u64>, Answer<()>)>,
 }
 
 impl Jobs {
-    /// Whether the unit is being taken away.
+    /// Whether the LUN is being closed.
     pub fn is_closing(&self, unit: LunHandle) -> bool {
         self.closing_units.iter().any(|(closing, _)| *closing == unit)
     }
@@ -99,7 +99,7 @@ impl Worker {
         };
         match state.target(&snapshot) {
             Some(target) => self.update_places(&mut state, target),
-            // The target went away while the login was on its way; another one may have its number.
+            // The target was deleted during the login, and another one may now have its ID.
             None => self.end_session(id, served, CloseHow::DropNow),
         }
         self.sessions.insert(id, state);
@@ -125,7 +125,7 @@ impl Worker {
             .into_iter()
             .partition(|p| units.get(&p.lun).is_some_and(|(handle, _)| *handle == p.unit.handle));
         for place in gone {
-            // A unit that goes altogether has its tasks aborted.
+            // If the LUN itself is deleted, closing it aborts its tasks. Otherwise, fail this session's I/O here.
             if target.luns.iter().any(|&(_, handle)| handle == place.unit.handle) {
                 self.tasks
                     .iter_mut()
@@ -172,7 +172,7 @@ impl Worker {
         }
         tracing::info!("{}: {function:?} by {}", state.nexus.target.name, state.nexus.initiator.name);
         let close = (function == TmfFunction::TargetColdReset).then_some(state.tid);
-        // By whatever target tasks came: it is the disk that is reset.
+        // The reset applies to the disk, whichever target its tasks came through.
         let units: Arc<[LunHandle]> =
             places.iter().flat_map(|p| self.shared.paths_to(p.unit.handle).to_vec()).collect();
         for unit in units.iter().filter_map(|&handle| self.shared.unit(handle)) {
@@ -200,7 +200,7 @@ impl Worker {
         self.start_job((job, AbortJob { open: asked, after }), units, None, Some(by), close);
     }
 
-    /// The other nodes have reset a unit too, or will not.
+    /// Records whether the other nodes have also reset a LUN.
     pub fn done_elsewhere(&mut self, job: u64, is_done: bool) {
         if let Some(AbortJob { after: After::Tmf { response, .. }, .. }) = self.jobs.own.get_mut(&job)
             && !is_done
@@ -210,14 +210,14 @@ impl Worker {
         self.job_part_done(job);
     }
 
-    /// Aborts what a command or a reset of any node wants aborted.
+    /// Aborts the tasks that a command or a reset on any node requires.
     pub fn abort_for_cluster(&mut self, unit: LunHandle, victims: Victims, underway: Arc<Underway>) {
         let nexuses = if let Victims::Nexuses(list) = victims { Some(list.into()) } else { None };
         let job = (self.jobs.number(), AbortJob { open: 0, after: After::Cluster(underway) });
         self.start_job(job, [unit].into(), nexuses, None, None);
     }
 
-    /// Aborts what a reservation command wants aborted, but never the tasks' own nexus, whose command it is.
+    /// Aborts the tasks that a reservation command requires, except those of the command's own nexus.
     pub fn abort_everywhere_for_task(
         &mut self,
         key: usize,
@@ -227,7 +227,7 @@ impl Worker {
         nexuses: Option<Arc<[NexusId]>>,
     ) {
         let spare = self.sessions.get(&session).map(|s| s.nexus.id);
-        // The victims of a reservation may have come by another target.
+        // The tasks to abort may have come through another target.
         let units = self.shared.paths_to(unit);
         let job = (self.jobs.number(), AbortJob { open: 0, after: After::Task { key, serial } });
         self.start_job(job, units, nexuses, spare, None);
@@ -245,7 +245,8 @@ impl Worker {
         own.open += workers;
         self.jobs.own.insert(job, own);
         let order = AbortOrder { from: self.index, job, units, nexuses, spare, close };
-        // A session that is on its way here has no tasks, but may have to be closed: that comes after it.
+        // A session that is moving here has no tasks, but may have to be closed. Queue the message, so that it arrives after the
+        // session.
         let is_mailed = |to: &u32| *to != self.index || close.is_some();
         let to_all = self.shared.to_all();
         (0..workers as u32).filter(is_mailed).for_each(|to| self.send(to, Mail::Abort(order.clone())));
@@ -255,7 +256,7 @@ impl Worker {
         }
     }
 
-    /// Aborts what is this worker's of somebody's job.
+    /// Aborts this worker's tasks for a job.
     pub fn abort_part(&mut self, order: &AbortOrder) {
         let part = self.jobs.number();
         let mut wanted: Vec<(SessionId, Option<u64>)> = Vec::new();
@@ -283,7 +284,7 @@ impl Worker {
         self.local_part_done(part);
     }
 
-    /// One session's share of a part is over.
+    /// Records that one session's aborted tasks have ended.
     pub fn local_part_done(&mut self, number: u64) {
         let Some(part) = self.jobs.parts.get_mut(&number) else { return };
         part.open -= 1;
@@ -299,7 +300,7 @@ impl Worker {
         }
     }
 
-    /// A worker did its part of a job of ours.
+    /// Records that one part of this worker's job has finished.
     pub fn job_part_done(&mut self, number: u64) {
         let Some(job) = self.jobs.own.get_mut(&number) else { return };
         job.open -= 1;
@@ -314,7 +315,7 @@ impl Worker {
         }
     }
 
-    /// Takes a unit away from this worker.
+    /// Closes a LUN on this worker.
     pub fn close_unit(&mut self, unit: LunHandle, answer: Answer<()>) {
         let mut aborts = Vec::new();
         for (&id, state) in &mut self.sessions {
@@ -325,7 +326,7 @@ impl Worker {
                 .extend(u32::try_from(place.lun).ok().and_then(iscsi::lun::encode).map(|field| (id, field)));
         }
         for (id, field) in aborts {
-            // Nobody waits for this number: the tasks' own end is what the closing waits for.
+            // Nothing waits for this job number: the close waits for the tasks themselves to end.
             let number = self.jobs.number();
             with_machine!(self, abort_tasks, id, Some(field), None, number);
         }
@@ -335,7 +336,7 @@ impl Worker {
         self.check_unit_closings();
     }
 
-    /// Answers for units that nothing here holds any more.
+    /// Completes the close of each LUN that no task on this worker uses any more.
     pub fn check_unit_closings(&mut self) {
         let tasks = &self.tasks;
         self.jobs.cuts.retain(|(unit, _)| tasks.iter().any(|(_, t)| t.is_on(*unit)));
@@ -354,20 +355,20 @@ impl Worker {
         self.jobs.closing_units.append(&mut waiting);
     }
 
-    /// The unit gets another medium. Tasks that are there already were meant for the one before.
+    /// Handles a change of the LUN's backing store. Existing tasks were meant for the previous one.
     pub fn reopen_unit(&mut self, unit: LunHandle) {
         self.channels.remove(&unit);
         self.tasks.iter_mut().filter(|(_, t)| t.is_on(unit)).for_each(|(_, t)| t.medium_is_gone());
         self.end_copies(unit);
     }
 
-    /// Copies that came for other units, and name this one, go on with nothing.
+    /// Fails the further I/O of copies that were sent to other LUNs but name this one.
     fn end_copies(&mut self, unit: LunHandle) {
         let Some(unit) = self.shared.unit(unit) else { return };
         self.tasks.iter_mut().filter(|(_, t)| t.names(&unit)).for_each(|(_, t)| t.medium_is_gone());
     }
 
-    /// Tasks that came for the unit, and copies that name it.
+    /// Counts the LUN's own tasks, and the copies that name it.
     pub fn tasks_for(&self, unit: LunHandle) -> usize {
         let Some(unit) = self.shared.unit(unit) else { return 0 };
         self.tasks.iter().filter(|(_, t)| t.is_on(unit.handle) || t.names(&unit)).count()
@@ -378,7 +379,7 @@ impl Worker {
         self.sessions.values().filter_map(|state| Some(self.stats_of(state, &*on(state)?))).collect()
     }
 
-    /// What each session did on each unit, where it did anything.
+    /// The statistics of each session on each LUN that it has used.
     pub fn all_stats(&self) -> Vec<(LunHandle, NexusStats)> {
         let mut all = Vec::new();
         for state in self.sessions.values() {
@@ -400,7 +401,7 @@ impl Worker {
         self.machine.sessions().filter(|s| s.tid == tid).map(convert::session_view).collect()
     }
 
-    /// Whether the session and the connection were here.
+    /// Drops a connection. Returns whether the session, and the connection, were on this worker.
     pub fn drop_connection(&mut self, tid: Tid, sid: u64, cid: u32) -> (bool, bool) {
         let found = self.machine.sessions().find(|s| s.tid == tid && u64::from(s.tsih) == sid);
         let Some(session) = found else { return (false, false) };
@@ -414,7 +415,7 @@ impl Worker {
         let meant = |s: &&SessionInfo| s.tid == tid && sid.is_none_or(|sid| sid == u64::from(s.tsih));
         let ids: Vec<SessionId> = self.machine.sessions().filter(meant).map(|s| s.id).collect();
         for id in ids {
-            // One alone is that of a host that was shut out: it goes whether that still reads or not.
+            // A single session is dropped only when its host has lost access. End it even if the host has stopped reading.
             let how = if sid.is_some() { CloseHow::Cut } else { CloseHow::DropNow };
             self.end_session(id, self.sessions.get(&id).is_some_and(|state| state.served), how);
         }

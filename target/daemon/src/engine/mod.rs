@@ -1,4 +1,4 @@
-//! The engine: reactor threads that carry sessions and run SCSI tasks on block devices.
+//! The engine: reactor threads that run sessions and execute SCSI tasks on block devices.
 //!
 //! ```text
 //!  control thread ── Backend ──▶ Mail ──▶ ┌ Worker 0 ┐ ┌ Worker 1 ┐ ...   one a core
@@ -8,10 +8,14 @@
 //!                                         └──────────┘ └──────────┘
 //! ```
 //!
-//! Invariants: a session lives on one worker at a time, with all of its connections; a request is submitted and completed on
-//! that worker; nothing on the way of a request waits for another thread, but for task management, reservations that
-//! abort, and the durable write of a reservation. What threads share is in [`shared::Shared`]: the snapshot that
-//! logins are decided by, the table of units, the table of sessions.
+//! Invariants:
+//!
+//! - A session and all of its connections run on one worker at a time.
+//! - A request is submitted and completed on that worker.
+//! - A request never waits for another thread, except for task management, reservation commands that abort tasks, and persisting
+//!   a reservation.
+//!
+//! The threads share [`shared::Shared`]: the snapshot that decides logins, the LUN table and the session table.
 
 mod admission;
 mod at_once;
@@ -53,31 +57,32 @@ use shared::Shared;
 use state_writer::StateWriter;
 use worker::Worker;
 
-/// How long a thread may take until it works.
+/// How long a thread may take to start.
 const START_MAX: Duration = Duration::from_secs(60);
-/// How often it is looked whether a worker has come to its end.
+/// The interval for polling whether a worker has finished.
 const LEAVE_LOOK: Duration = Duration::from_millis(1);
 
-/// How the engine is set up.
+/// The engine's configuration.
 #[derive(Clone, Debug)]
 pub struct EngineConfig {
-    /// Reactor threads; 0 takes one for each core that the process may run on.
+    /// The number of reactor threads. 0 starts one for each core that the process may run on.
     pub threads: usize,
-    /// Where state is kept.
+    /// The root directory for state files.
     pub root: Root,
-    /// Commands that take longer are logged, milliseconds; 0: none.
+    /// Commands that take longer than this many milliseconds are logged. 0 disables the logging.
     pub slow_request_ms: u64,
-    /// Threads spin a little before they sleep.
+    /// Whether threads spin briefly before they sleep.
     pub spin: bool,
-    /// Devices that a unit can have by their names, before a file of that path is looked for.
+    /// Devices that a LUN can use by name. They take precedence over a file with the same path.
     pub registry: Arc<Registry>,
-    /// The management port: daemons on one machine differ by it.
+    /// The management port, which distinguishes daemons on one host.
     pub control_port: i16,
-    /// The thread that has devices of the registry. The first worker lives there: its sessions reach them without a change of threads.
+    /// The reactor that owns the registry's devices. The first worker runs there, so its sessions reach them without a thread
+    /// switch.
     pub home: Option<Home>,
-    /// What units have whose memory is the cluster's.
+    /// The store for the state of clustered LUNs.
     pub keeper: Option<Arc<crate::keeper::Keeper>>,
-    /// What its node's cluster has to do with it.
+    /// The link to the node's cluster, for targets that are cluster services.
     pub services: Arc<Services>,
 }
 
@@ -100,14 +105,14 @@ impl Default for EngineConfig {
 /// A running engine.
 pub struct Engine {
     shared: Arc<Shared>,
-    /// One for each worker.
+    /// One reactor per worker.
     homes: Vec<Home>,
-    /// The worker on a thread of others.
+    /// The worker that runs on a reactor which the engine does not own.
     guest: Option<ResidentRef<Worker>>,
 }
 
 impl Engine {
-    /// Starts the reactor threads and what goes with them. Fails where the system has no io_uring or no threads left.
+    /// Starts the reactors and their supporting threads. Fails if the system lacks io_uring or cannot create more threads.
     pub fn start(config: EngineConfig) -> io::Result<Engine> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let count = if config.threads == 0 { cores } else { config.threads };
@@ -134,7 +139,7 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Puts a worker on each thread.
+    /// Installs a worker on each reactor.
     fn populate(&mut self) -> io::Result<()> {
         let mut posts = Vec::with_capacity(self.homes.len());
         for (index, home) in self.homes.iter().enumerate() {
@@ -150,12 +155,12 @@ impl Engine {
         Ok(())
     }
 
-    /// What the control plane drives the engine with.
+    /// The control plane's interface to the engine.
     pub fn backend(&self) -> EngineBackend {
         EngineBackend::new(Arc::clone(&self.shared))
     }
 
-    /// What keeps fenced nodes out.
+    /// A handle for fencing nodes.
     pub fn admission(&self) -> Admission {
         Admission::new(&self.shared)
     }
@@ -165,7 +170,7 @@ impl Engine {
         self.homes.len()
     }
 
-    /// Ends every session and every thread. Replies that were on their way may be lost; acknowledged writes are not.
+    /// Ends all sessions and threads. Replies in flight may be lost, but acknowledged writes are not.
     pub fn stop(self) {
         self.shared.stop_watching();
         let own = &self.homes[usize::from(self.shared.config.home.is_some()).min(self.homes.len())..];
@@ -177,12 +182,12 @@ impl Engine {
     }
 }
 
-/// Takes a worker off a thread that goes on, once nothing of it runs there any more.
+/// Removes a worker from a reactor that keeps running, once all of the worker's activity has ended.
 fn take_leave(worker: &ResidentRef<Worker>) {
-    // As with a thread that ends: what a disk still has is waited for.
+    // As when a thread exits, wait for outstanding disk I/O.
     while matches!(worker.ask(START_MAX, Worker::leave), Ok(false) | Err(AskError::TimedOut)) {
         std::thread::sleep(LEAVE_LOOK);
     }
-    // A thread that is gone has nothing of it.
+    // If the thread has exited, there is nothing to remove.
     let _ = worker.remove(START_MAX);
 }

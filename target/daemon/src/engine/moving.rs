@@ -1,13 +1,14 @@
-//! A session on its way to another worker.
+//! Moves a session to another worker.
 //!
 //! ```text
 //!   chosen ── a receive ends, no data are expected ──▶ not read ── its commands and sends have ended ──▶ Mail::Session
 //!      └────────────── too late: it stays ◀───────────────┘
 //! ```
 //!
-//! What all workers are told (a fence, a reset, a unit that goes) must find each session on one of them. It is posted to all under
-//! [`Shared::to_all`](super::shared::Shared::to_all), and a session leaves only while nobody has that and its worker has no mail: so
-//! either this worker has seen it before the session left, or the other one gets it after the session.
+//! A broadcast to all workers (a fence, a reset, a LUN removal) must find each session on one of them. Broadcasts are posted
+//! under the lock [`Shared::to_all`](super::shared::Shared::to_all), and a session leaves only while that lock is free and its
+//! worker's queue is empty. So either the old worker handles the broadcast before the session leaves, or the new worker receives
+//! it after the session.
 
 use std::cell::RefCell;
 use std::os::fd::OwnedFd;
@@ -26,20 +27,20 @@ use super::shared::Unit;
 use super::tasks::{Party, Place, SessionState};
 use super::worker::{Worker, with_machine};
 
-/// How long a session is not read for the sake of its move.
+/// Maximum time for which a session's receives are paused for a move.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 
-/// A session that is to go.
+/// A pending move of a session.
 pub(super) struct Departure {
     session: SessionId,
     conn: ConnId,
     to: u32,
-    /// Then it stays.
+    /// The deadline after which the session stays.
     pub until: Mono,
     is_paused: bool,
 }
 
-/// All that a worker has of a session.
+/// All of a worker's state for a session, in transit.
 pub(crate) struct Traveller {
     moved: Moved,
     socket: Arc<OwnedFd>,
@@ -50,7 +51,7 @@ pub(crate) struct Traveller {
     places: Vec<Seat>,
 }
 
-/// A [`Place`], for another thread.
+/// A [`Place`] in a form that can be sent to another thread.
 struct Seat {
     lun: u64,
     unit: Arc<Unit>,
@@ -59,7 +60,8 @@ struct Seat {
 }
 
 impl Worker {
-    /// Not where it would leave the thread that has its devices: each request would have to come back.
+    /// Whether a session can move. It must not leave the thread that owns its devices, because each request would have to come
+    /// back.
     pub fn may_leave(&self, id: SessionId) -> bool {
         let config = &self.shared.config;
         let names =
@@ -71,7 +73,7 @@ impl Worker {
             && self.sessions.get(&id).is_some_and(|s| !s.places.iter().any(is_here))
     }
 
-    /// Moves a session to worker `to`, if there is a moment for that before `until`.
+    /// Moves a session to worker `to`, if an opportunity arises before `until`.
     pub fn send_away(&mut self, session: SessionId, to: u32, until: Mono) {
         self.leaving = self.machine.movable(session).map(|conn| Departure {
             session,
@@ -82,7 +84,7 @@ impl Worker {
         });
     }
 
-    /// Whether a connection that could be read is not to be.
+    /// Whether receives on a connection are paused for a move.
     #[inline]
     pub fn pauses(&mut self, conn: ConnId) -> bool {
         let Some(departure) = self.leaving.as_mut().filter(|departure| departure.conn == conn) else {
@@ -94,7 +96,7 @@ impl Worker {
         departure.is_paused
     }
 
-    /// Goes on with a departure, once all actions are taken; true where it is over.
+    /// Advances a pending move, after all actions have been handled. Returns true when the move has completed or been abandoned.
     pub fn depart(&mut self) -> bool {
         let Some(Departure { session, conn, to, until, is_paused }) = self.leaving else { return false };
         let is_over = match is_paused.then(|| self.machine.leaving(session)) {
@@ -114,7 +116,7 @@ impl Worker {
         let shared = Arc::clone(&self.shared);
         let post = shared.posts().get(to as usize)?;
         let _alone = shared.nobody_posts_to_all().filter(|_| self.mailbox.is_empty())?;
-        // A task that goes on in the background has its place.
+        // A background task holds a reference to its LUN state, and prevents the move.
         self.sessions
             .get(&id)
             .filter(|state| state.places.iter().all(|place| Rc::strong_count(place) == 1))?;
@@ -128,7 +130,7 @@ impl Worker {
         let socket = conn.handle.share();
         let SessionState { nexus, served, worked, .. } = state;
         let traveller = Traveller { moved, socket, peer: conn.peer, nexus, served, worked, places };
-        // A login that finds it there is sent after it.
+        // Hold the table's lock, so that a login that finds the session on the new worker is queued behind it.
         let mut table = shared.sessions();
         match post.send(Mail::Session(Box::new(traveller))) {
             Ok(()) => table.moved(&key, to),

@@ -1,4 +1,4 @@
-//! A new snapshot: what changed in it goes to the units and sessions that it concerns, and to no others.
+//! Publishes a new snapshot, and applies its changes only to the affected LUNs and sessions.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ impl EngineBackend {
     }
 }
 
-/// Targets that are not those of the snapshot before, and what had their id there.
+/// The targets that are new or changed, each with the target that had its ID in the old snapshot.
 fn changed<'a>(
     old: &'a Snapshot,
     new: &'a Snapshot,
@@ -58,7 +58,7 @@ fn port_groups(portals: &[Portal]) -> Vec<u16> {
 }
 
 impl Worker {
-    /// Brings sessions of these targets up to the snapshot: new units appear, removed ones go, lost targets close.
+    /// Updates these targets' sessions to match the snapshot: adds and removes LUNs, and closes the sessions of deleted targets.
     pub fn refresh_sessions(&mut self, targets: &[Tid]) {
         let snapshot = self.shared.snapshot();
         let concerned = self.sessions.iter().filter(|(_, state)| targets.contains(&state.tid));

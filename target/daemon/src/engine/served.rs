@@ -1,7 +1,8 @@
-//! Targets that are services of a cluster ([`target_control::served`]), on the workers.
+//! The workers' handling of targets that are cluster services ([`target_control::served`]).
 //!
-//! Whatever is wrong with such a target here may be right on another node in a moment. So an initiator is never told of it: a login
-//! is to be tried again, and a session ends without a word, by a reset. A word would have it wait (`Time2Wait`), or give its disks up.
+//! A problem with such a target on this node may be resolved by another node in a moment, so it is never reported to an
+//! initiator. A login is told to retry, and a session is ended by a TCP reset without any PDU. A PDU would make the initiator
+//! wait (`Time2Wait`) or abandon its disks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,29 +26,29 @@ use super::mail::Mail;
 use super::shared::Shared;
 use super::worker::{Worker, with_machine};
 
-/// Connections that wait for an accept.
+/// The listen backlog.
 const BACKLOG: i32 = 1024;
-/// How long logins are put off after a device has refused a request as another node's. Only a request finds out that it is back; mostly
-/// the service is stopped here before that.
+/// How long logins are deferred after a device has refused a request because another node owns it. Only another request can
+/// detect that the device is back, and usually the service is stopped here before then.
 const GIVEN_UP: Duration = Duration::from_secs(3);
-/// Of a service's portal, for the node's own targets. The service has a tag of its own for it.
+/// The portal group tag of a service's portal, as the node's own targets see it. The service has its own tag for the portal.
 const PORTAL_GROUP: u16 = 1;
 
-/// The node's cluster. Nothing of it waits.
+/// The interface to the node's cluster. No method blocks.
 pub trait Cluster: Send + Sync {
-    /// Whether this node may act at this moment.
+    /// Whether this node currently holds a valid lease.
     fn may_act(&self) -> bool;
-    /// The target of that name has other sessions.
+    /// Reports that the named target's sessions have changed.
     fn sessions_changed(&self, target: &str);
 }
 
-/// What a daemon and the cluster of its node know of each other.
+/// The state shared between a daemon and its node's cluster.
 #[derive(Default)]
 pub struct Services {
-    /// In small letters.
+    /// The names of the cluster's targets, in lower case.
     names: RwLock<BTreeSet<String>>,
     cluster: RwLock<Option<Arc<dyn Cluster>>>,
-    /// The target of each session, and where its first connection comes to and from.
+    /// Each session's target, and the local and peer addresses of its first connection.
     sessions: Mutex<BTreeMap<u64, (String, SocketAddr, SocketAddr)>>,
 }
 
@@ -58,18 +59,18 @@ impl fmt::Debug for Services {
 }
 
 impl Services {
-    /// These targets are the cluster's, wherever they run: none of them is ever "not found".
+    /// Sets the names of the cluster's targets, wherever they run. Logins to them never get "not found".
     pub fn set_names<'a>(&self, names: impl Iterator<Item = &'a str>) {
         let names = names.map(str::to_lowercase).collect();
         *self.names.write().unwrap_or_else(PoisonError::into_inner) = names;
     }
 
-    /// From now on that cluster is asked and told.
+    /// Sets the cluster to query and notify from now on.
     pub fn set_cluster(&self, cluster: Arc<dyn Cluster>) {
         *self.cluster.write().unwrap_or_else(PoisonError::into_inner) = Some(cluster);
     }
 
-    /// Both ends of a connection of each session of a target: this one first.
+    /// The local and peer addresses of one connection for each session of a target.
     pub fn connections(&self, target: &str) -> Vec<(SocketAddr, SocketAddr)> {
         let sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
         sessions.values().filter(|(of, ..)| of == target).map(|&(_, local, peer)| (local, peer)).collect()
@@ -83,7 +84,7 @@ impl Services {
         self.cluster.read().unwrap_or_else(PoisonError::into_inner).as_ref().is_none_or(|c| c.may_act())
     }
 
-    /// A session has come with these ends, or has gone.
+    /// Records a new session with these addresses, or the end of a session if `ends` is `None`.
     pub(super) fn note(&self, nexus: NexusId, target: &str, ends: Option<(SocketAddr, SocketAddr)>) {
         let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
         match ends {
@@ -97,8 +98,8 @@ impl Services {
 }
 
 impl Shared {
-    /// Whether a session with that service would end at its first request. Each such end has an initiator reset the unit by its other
-    /// path, which aborts the tasks of all hosts.
+    /// Whether a session with this service would end at its first request. After each such end, the initiator resets the LUN
+    /// through its other path, which aborts the tasks of all hosts.
     pub fn has_given_up(&self, target: &TargetSnapshot) -> bool {
         let now = reactor::clock::now().as_nanos();
         let mut units = target.luns.iter().filter_map(|&(_, handle)| self.unit(handle));
@@ -107,20 +108,22 @@ impl Shared {
 }
 
 impl Worker {
-    /// Ends a session: as `how` says, or that of a service without a word.
+    /// Ends a session as `how` says. A service's session is reset instead, without any PDU.
     pub fn end_session(&mut self, id: SessionId, served: bool, how: CloseHow) {
         if !served {
             return with_machine!(self, close_session, id, how);
         }
         let connections = self.machine.session(id).into_iter().flat_map(|s| &s.connections);
         for conn in connections.filter_map(|c| self.conn(c.id)) {
-            // A reset leaves nothing in the kernel, also where the address is gone. What cannot be reset is shut below.
+            // A reset leaves no state in the kernel, even if the address is gone. A socket that cannot be reset is shut down
+            // below.
             let _ = rustix::net::connect_unspec(&*conn.handle);
         }
         with_machine!(self, close_session, id, CloseHow::Cut);
     }
 
-    /// Ends the session of a task, and the task, where its error says something about this node and nothing about the disk.
+    /// Ends a task and its session instead of reporting the error, if the error concerns this node rather than the disk. Returns
+    /// whether it did.
     pub fn withholds(&mut self, key: usize, error: IoError) -> bool {
         let Some(running) = self.tasks.get(key).filter(|running| running.place.unit.served) else {
             return false;
@@ -139,7 +142,7 @@ impl Worker {
 }
 
 impl EngineBackend {
-    /// Listens at these portals of services, as far as it does not for other reasons, and at no others of theirs.
+    /// Listens on the services' portals in `wanted` that no other listener covers, and closes the services' other listeners.
     pub fn listen_for_services(&mut self, wanted: &[SocketAddr]) -> Result<(), Refusal> {
         for address in self.for_services.extract_if(.., |own| !wanted.contains(own)).collect::<Vec<_>>() {
             self.ask(|answer| Mail::Unlisten { address, answer });
@@ -159,7 +162,7 @@ impl EngineBackend {
     }
 }
 
-/// Listens at an address that may be still to come.
+/// Listens on an address that may not be assigned yet.
 fn listen_ahead(address: SocketAddr) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;

@@ -1,4 +1,4 @@
-//! What all threads of the engine share.
+//! The state that all threads of the engine share.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
@@ -22,34 +22,34 @@ use super::throttle::Throttle;
 use crate::keeper::Tied;
 use target_control::backend::{LunHandle, Snapshot};
 
-/// How often sizes of backing files are looked at, so that a grown file is a grown unit without anybody's asking.
+/// How often the sizes of backing files are checked, so that a LUN grows with its file automatically.
 const SIZE_WATCH: Duration = Duration::from_secs(2);
 
-/// A unit and what stands behind it.
+/// A LUN and its backing store.
 pub(crate) struct Unit {
     pub handle: LunHandle,
-    /// LUN number in its target.
+    /// The LUN's number in its target.
     pub lun: u64,
     pub lu: Arc<LogicalUnit>,
-    /// None: no medium (a controller, or an ejected unit without a path).
+    /// `None` if there is no medium (a controller, or an ejected LUN without a path).
     pub device: Mutex<Option<Arc<dyn BlockDevice>>>,
-    /// None unless the device was opened by a path of this machine.
+    /// `None` unless the device was opened by a local path.
     pub backing_file: Mutex<Option<BackingFile>>,
     pub throttle: Throttle,
     pub past: Past,
-    /// Which disk it is to initiators; none while there is nothing behind it.
+    /// Which disk the LUN is to initiators. `None` while it has no backing store.
     pub identity: Mutex<Option<Identity>>,
     pub target: String,
-    /// Where its memory is the cluster's.
+    /// Set if the cluster persists the LUN's state.
     pub tied: Mutex<Option<Tied>>,
-    /// Its target is a service of the cluster.
+    /// Whether the LUN's target is a cluster service.
     pub served: bool,
-    /// Until when its device counts as taken from this node, nanoseconds.
+    /// Until this time, in nanoseconds, the device is considered taken over by another node.
     pub given_up_until: AtomicU64,
 }
 
 impl Unit {
-    /// For people.
+    /// The LUN's name in messages.
     pub fn name(&self) -> String {
         format!("{} lun {}", self.target, self.lun)
     }
@@ -59,7 +59,7 @@ impl Unit {
     }
 }
 
-/// The handle of a unit, or 0. Alone in its cache line: it is written twice a request.
+/// A LUN's handle, or 0. It has its own cache line, because it is written twice per request.
 #[derive(Default)]
 #[repr(align(64))]
 pub(crate) struct Submits(AtomicU64);
@@ -71,7 +71,7 @@ impl Submits {
     }
 }
 
-/// Carries a device's new size to its unit.
+/// Forwards a device's new size to its LUN.
 pub(crate) struct SizeCarrier(pub std::sync::Weak<LogicalUnit>);
 
 impl ResizeWatcher for SizeCarrier {
@@ -111,7 +111,7 @@ impl SessionTable {
         self.places.get(key).copied()
     }
 
-    /// The session is that thread's now.
+    /// Records that the session has moved to `thread`.
     pub fn moved(&mut self, key: &SessionKey, thread: u32) {
         if let Some(place) = self.places.get_mut(key) {
             place.thread = thread;
@@ -133,7 +133,7 @@ impl SessionTable {
     }
 }
 
-/// See the module.
+/// The configuration and tables that all workers and the control plane share.
 pub(crate) struct Shared {
     pub config: EngineConfig,
     posts: OnceLock<Vec<Post<Mail>>>,
@@ -142,14 +142,14 @@ pub(crate) struct Shared {
     units: RwLock<HashMap<LunHandle, Arc<Unit>>>,
     sessions: Mutex<SessionTable>,
     pub identities: Identities,
-    /// Connections by worker, for choosing the next one's.
+    /// The number of connections per worker, for placing the next connection.
     pub load: Vec<AtomicUsize>,
     next_nexus: AtomicU64,
     next_handle: AtomicU64,
     pub writer: StateWriter,
-    /// Who is fenced.
+    /// The table of fenced nodes.
     pub admission: Arc<Book>,
-    /// By worker: the unit whose device it hands a request to, which a medium that hangs may make take long.
+    /// For each worker, the LUN to whose device it is submitting a request. A hung backing store can make that take long.
     pub submits: Vec<Submits>,
     watching: AtomicBool,
 }
@@ -177,21 +177,21 @@ impl Shared {
     }
 
     pub fn set_posts(&self, posts: Vec<Post<Mail>>) {
-        // Set once, by the engine's start.
+        // Set only once, when the engine starts.
         let _ = self.posts.set(posts);
     }
 
-    /// The workers' mailboxes, by number.
+    /// The workers' message queues, by worker number.
     pub fn posts(&self) -> &[Post<Mail>] {
         self.posts.get().map_or(&[], Vec::as_slice)
     }
 
-    /// Held while something is posted to all workers that has to find each session: none moves meanwhile.
+    /// Held while posting a broadcast that must reach every session. No session moves in the meantime.
     pub fn to_all(&self) -> RwLockReadGuard<'_, ()> {
         self.to_all.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Held while a session moves; none where somebody has [`Shared::to_all`].
+    /// Held while a session moves. `None` if another thread holds [`Shared::to_all`].
     pub fn nobody_posts_to_all(&self) -> Option<RwLockWriteGuard<'_, ()>> {
         self.to_all.try_write().ok()
     }
@@ -220,7 +220,7 @@ impl Shared {
         self.units.write().unwrap_or_else(PoisonError::into_inner).remove(&handle)
     }
 
-    /// The units that hold these workers, by name.
+    /// The names of the LUNs on which these workers are blocked.
     pub fn held_by(&self, workers: &[usize]) -> Vec<String> {
         let on = workers.iter().filter_map(|&w| self.submits.get(w)).map(|s| s.0.load(Ordering::Relaxed));
         on.filter_map(|handle| self.unit(LunHandle(handle))).map(|unit| unit.name()).collect()
@@ -244,7 +244,7 @@ impl Shared {
         by_load.map_or(0, |(i, _)| i as u32)
     }
 
-    /// Starts the thread that looks at the sizes of backing stores.
+    /// Starts the thread that polls the sizes of backing stores.
     pub fn watch_sizes(self: &Arc<Self>) {
         let weak = Arc::downgrade(self);
         let body = move || {

@@ -1,4 +1,4 @@
-//! The thread that makes small states durable, such as reservations (APTPL, a file a unit): each file is replaced atomically.
+//! A thread that persists small state files, such as APTPL reservations (one file per LUN). Each file is replaced atomically.
 
 use std::fs;
 use std::io;
@@ -7,12 +7,12 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 
 use block::{IoError, IoErrorKind};
 
-/// Writes that wait at most; more are refused, and the initiator is told.
+/// Maximum number of queued writes. Further writes fail, and the initiator gets an error.
 const QUEUE_MAX: usize = 256;
 
-/// Is told how a write ended.
+/// Callback that receives the result of a write.
 pub(crate) type Done = Box<dyn FnOnce(Result<(), IoError>) + Send>;
-/// Gives the bytes to write. Called when their turn has come, so that the last write of a file has the last state.
+/// Produces the bytes to write. It is called when the write starts, so that a file's last write has the latest state.
 type State = Box<dyn FnOnce() -> Vec<u8> + Send>;
 
 struct StateWrite {
@@ -21,19 +21,19 @@ struct StateWrite {
     done: Done,
 }
 
-/// See the module.
+/// A handle to the thread that writes the state files of one directory.
 pub(crate) struct StateWriter {
     dir: PathBuf,
     queue: SyncSender<StateWrite>,
 }
 
 impl StateWriter {
-    /// A writer of files in `dir`, which is made at first need.
+    /// Starts a writer for files in `dir`, which is created on first use.
     pub fn start(dir: PathBuf) -> io::Result<Self> {
         Self::start_with(dir, state::write_durably)
     }
 
-    /// The same for texts that a failover waits for: they are written on a full disk, too.
+    /// Like `start`, for files that a failover waits for. They can be written even if the disk is full.
     pub fn start_reserved(dir: PathBuf) -> io::Result<Self> {
         Self::start_with(dir, state::write_with_reserve)
     }
@@ -54,7 +54,7 @@ impl StateWriter {
         Ok(StateWriter { dir, queue })
     }
 
-    /// Writes what `state` gives as `name`; `done` is told when it is on the medium.
+    /// Writes the output of `state` to the file `name`, and calls `done` when it is on stable storage.
     pub fn write(&self, name: &str, state: State, done: Done) {
         let write = StateWrite { name: name.to_owned(), state, done };
         if let Err(refused) = self.queue.try_send(write) {
@@ -64,12 +64,12 @@ impl StateWriter {
         }
     }
 
-    /// The file called `name`.
+    /// The path of the file `name`.
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
 
-    /// What is saved as `name`; none where nothing is.
+    /// Reads the file `name`. `None` if it does not exist.
     pub fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         match fs::read(self.dir.join(name)) {
             Ok(bytes) => Ok(Some(bytes)),

@@ -1,4 +1,4 @@
-//! SCSI tasks on their way: from the session machine to a channel and back.
+//! Runs SCSI tasks: from the session state machine to a block channel and back.
 
 use std::cell::RefCell;
 use std::collections::hash_map::Entry;
@@ -19,27 +19,27 @@ use super::shared::Unit;
 use super::worker::{Worker, with_machine};
 use target_control::backend::{LunHandle, Snapshot, TargetSnapshot, Tid};
 
-/// Between two looks for sessions that sit on buffers.
+/// The interval between checks for sessions that hold buffers without making progress.
 const RELIEF_PAUSE: Duration = Duration::from_secs(1);
 
-/// Whose session it is; known also to what outlives the session.
+/// The owner of a session. Tasks that outlive the session keep it too.
 pub(super) struct Party {
     pub initiator: Arc<scsi::InitiatorPort>,
     pub life: Option<base::Life>,
 }
 
-/// A unit as one session sees it.
+/// A LUN as one session sees it.
 pub(super) struct Place {
     pub lun: u64,
     pub unit: Arc<Unit>,
     pub party: Rc<Party>,
     pub itl: RefCell<ItNexusLun>,
-    /// None until the session moves data: most units of most sessions never see any.
+    /// `None` until the session transfers data, which never happens for most LUNs of most sessions.
     pub counters: RefCell<Option<Box<Counters>>>,
 }
 
 impl Place {
-    /// The session is over, or has the unit no more.
+    /// Detaches the session from the LUN, because the session has ended or no longer has the LUN.
     pub fn end(&self, nexus: scsi::NexusId) {
         self.unit.lu.detach(nexus);
         if let Some(counters) = self.counters.take() {
@@ -48,22 +48,23 @@ impl Place {
     }
 }
 
-/// What the engine keeps of a session.
+/// The engine's state for a session.
 pub(super) struct SessionState {
     pub tid: Tid,
     pub nexus: Nexus,
     pub tsih: u16,
-    /// Its target is a service of the cluster.
+    /// Whether the session's target is a cluster service.
     pub served: bool,
     pub party: Rc<Party>,
-    /// By LUN.
+    /// The session's LUNs, sorted by number.
     pub places: Vec<Rc<Place>>,
-    /// What it had done at the last look of [`super::balance`].
+    /// The session's total work at the last load check of [`super::balance`].
     pub worked: u64,
 }
 
 impl SessionState {
-    /// The target that it logged in to; none where that is gone, whoever has its number now, and where it is a service that is closed.
+    /// The target that the session logged in to. `None` if it was deleted, even if its ID was reused, or if it is a closed
+    /// service.
     pub fn target<'a>(&self, snapshot: &'a Snapshot) -> Option<&'a Arc<TargetSnapshot>> {
         let target = snapshot.target(self.tid).filter(|target| target.name == self.nexus.target.name);
         target.filter(|target| target.ready || target.served.is_none())
@@ -75,12 +76,12 @@ impl SessionState {
 }
 
 fn at_lun(places: &[Rc<Place>], lun: u64) -> Option<&Rc<Place>> {
-    // Most targets number their units without a gap.
+    // Most targets number their LUNs without gaps.
     let unbroken = places.get(lun as usize).filter(|p| p.lun == lun);
     unbroken.or_else(|| places.binary_search_by_key(&lun, |p| p.lun).ok().and_then(|i| places.get(i)))
 }
 
-/// What the target has, as the session sees it.
+/// The target's LUNs, as the session sees them.
 struct SessionInventory<'a>(&'a [Rc<Place>]);
 
 impl Inventory for SessionInventory<'_> {
@@ -93,49 +94,49 @@ impl Inventory for SessionInventory<'_> {
     }
 }
 
-/// A task and who waits for it.
+/// A running task and its requester.
 pub(super) struct Running {
-    /// None once it replied: it goes on in the background.
+    /// `None` once the task has replied and continues in the background.
     pub id: Option<TaskId>,
     pub session: SessionId,
     pub place: Rc<Place>,
     task: Task,
     serial: u64,
     began: Mono,
-    /// When its request was handed to the device, while that has not answered.
+    /// When the task's outstanding request was submitted to the device.
     submitted: Option<Mono>,
     way: Way,
     bytes: u64,
-    /// The initiator is not to be answered; the machine is told when nothing runs any more.
+    /// The initiator gets no reply. The session state machine is notified once nothing is running.
     aborted: bool,
-    /// A request is in the kernel, or state is being written: the task cannot be dropped yet.
+    /// A request is in the kernel, or state is being written, so the task cannot be dropped yet.
     busy: bool,
-    /// A unit of its has another medium than when it came: nothing of it goes there.
+    /// The backing store of one of the task's LUNs has changed since the task arrived, so its I/O must not be submitted.
     outdated: bool,
-    /// The other unit that a copy reads or writes at present.
+    /// The other LUN that a copy is currently reading or writing.
     elsewhere: Option<Arc<Unit>>,
     cdb: [u8; 16],
 }
 
 impl Running {
-    /// Whether it came for this unit, or has a request with its device.
+    /// Whether the task was sent to this LUN, or has a request in flight on its device.
     pub fn is_on(&self, unit: LunHandle) -> bool {
         self.place.unit.handle == unit || (self.busy && self.works_on().handle == unit)
     }
 
-    /// Whether it is a copy that names this unit, and came for another one.
+    /// Whether the task is a copy that was sent to another LUN but names this one.
     pub fn names(&self, unit: &Unit) -> bool {
         self.task.names(&unit.lu)
     }
 
-    /// Whether it is a read, a write or a copy of that session, with that unit.
+    /// Whether the task is a read, write or copy by this session that involves this LUN.
     pub fn moves_data_of(&self, place: &Place) -> bool {
         Rc::ptr_eq(&self.place.party, &place.party)
             && (self.way != Way::Other || self.cdb[0] == 0x83)
             && (self.place.unit.handle == place.unit.handle || self.names(&place.unit))
     }
 
-    /// Since when it has been waiting for its device.
+    /// Since when the task has been waiting for its device.
     pub fn submitted(&self) -> Option<Mono> {
         self.submitted
     }
@@ -144,18 +145,18 @@ impl Running {
         self.outdated = true;
     }
 
-    /// The unit that it works on at present.
+    /// The LUN that the task is currently working on.
     pub fn works_on(&self) -> &Arc<Unit> {
         self.elsewhere.as_ref().unwrap_or(&self.place.unit)
     }
 
-    /// Whether it makes a change durable that was made already: it is to come to its end.
+    /// Whether the task is persisting a change that has already been made, and so must run to completion.
     pub fn settles(&self) -> bool {
         self.task.settles()
     }
 }
 
-/// A task that the throttle holds back.
+/// A task that a rate limit delays.
 #[derive(PartialEq, Eq)]
 pub(super) struct Throttled {
     pub at: Mono,
@@ -170,7 +171,7 @@ impl PartialOrd for Throttled {
 }
 
 impl Ord for Throttled {
-    /// The heap gives the earliest first, in the order of arrival.
+    /// Makes the heap yield the earliest task first, with ties in order of arrival.
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (other.at, other.serial).cmp(&(self.at, self.serial))
     }
@@ -178,7 +179,7 @@ impl Ord for Throttled {
 
 impl Worker {
     pub fn execute(&mut self, id: TaskId, session: SessionId, lun: u64, command: scsi::Command) {
-        // A session that the engine does not know (its target went away during the login) has no units.
+        // A session that the engine does not know (its target was deleted during the login) has no LUNs.
         let places = self.sessions.get(&session).map_or(&[][..], |s| &s.places);
         let inventory = SessionInventory(places);
         let place = iscsi::lun::decode(lun).ok().and_then(|n| at_lun(places, u64::from(n)));
@@ -228,17 +229,17 @@ impl Worker {
         }
     }
 
-    /// Whether so many buffers are out (to slow readers, mostly) that further reads wait.
+    /// Whether so many buffers are in use (mostly by slow readers) that further reads must wait.
     pub fn lacks_memory(&self) -> bool {
         !self.starved.is_empty() || self.ring.pool().used_bytes() > base::limits::REACTOR_BUFFER_BYTES_MAX
     }
 
-    /// When sessions that sit on buffers are looked for: reads wait.
+    /// When to next check for sessions that hold buffers. Never, unless reads are waiting.
     pub fn relief_at(&self) -> Mono {
         if self.starved.is_empty() { Mono::NEVER } else { self.relieved + RELIEF_PAUSE }
     }
 
-    /// Has sessions ended that hold buffers of which nothing moves, where reads of others wait for some.
+    /// Ends sessions that hold buffers without making progress while other reads wait for buffers.
     pub fn relieve_starved(&mut self) {
         if self.relief_at() <= self.now {
             self.relieved = self.now;
@@ -258,7 +259,7 @@ impl Worker {
         }
     }
 
-    /// Starts what the throttle lets go, and goes on with what paused; a task that has not begun begins whatever wakes it.
+    /// Starts the tasks whose rate limit delay has expired, and resumes paused ones. Any input starts a task that has not begun.
     pub fn start_throttled(&mut self) {
         while self.throttled.peek().is_some_and(|t| t.at <= self.now) {
             let Some(next) = self.throttled.pop() else { return };
@@ -268,7 +269,7 @@ impl Worker {
         }
     }
 
-    /// Steps the task at `key` until it waits for something or is over.
+    /// Steps the task at `key` until it waits or finishes.
     fn drive(&mut self, key: usize, input: Input) {
         if let Input::Io { result: Err(error), .. } | Input::Persisted(Err(error)) = input
             && self.withholds(key, error)
@@ -370,7 +371,7 @@ impl Worker {
         self.drive(key, Input::Io { result: request.result, bufs: request.bufs, extents: request.extents });
     }
 
-    /// Goes on with a task that waited for something outside of the ring.
+    /// Resumes a task that waited for something other than the ring.
     pub fn wake(&mut self, key: usize, serial: u64, input: Input) {
         let Some(running) = self.tasks.get_mut(key).filter(|t| t.serial == serial) else { return };
         running.busy = false;
@@ -381,7 +382,7 @@ impl Worker {
         }
     }
 
-    /// The tasks that a task of this worker wanted aborted are gone.
+    /// Resumes a task once the tasks that it asked to abort have ended.
     pub fn aborted_for(&mut self, key: usize, serial: u64) {
         self.wake(key, serial, Input::Aborted);
     }
@@ -442,16 +443,16 @@ impl Worker {
         self.log_slow(who.as_ref().map_or("?", |w| w.name.as_str()), &unit, &cdb, took);
     }
 
-    /// Stops a task. What is in the kernel cannot be called back: its end is waited for.
+    /// Aborts a task. A request in the kernel cannot be cancelled, so the abort waits for it.
     pub fn abort_task(&mut self, id: TaskId) {
         let key = self.by_task.get(id.index()).copied().unwrap_or(usize::MAX);
         let Some(running) = self.tasks.get_mut(key).filter(|t| t.id == Some(id)) else {
-            // It ended a moment ago, and the machine knows.
+            // The task has just ended, and the state machine already knows.
             return;
         };
         let closing = self.jobs.is_closing(running.place.unit.handle);
         if !closing && running.task.outlives_abort() {
-            // A sanitize operation goes on without its command.
+            // A sanitize operation continues without its command.
             running.id = None;
             with_machine!(self, task_aborted, id);
             return;
@@ -459,14 +460,14 @@ impl Worker {
         self.end_tasks(&[key]);
     }
 
-    /// Ends what goes on in the background on a unit that is closed: a sanitize operation comes back as failed with the unit.
+    /// Ends the background tasks of a LUN that is being closed. A sanitize operation shows as failed when the LUN is reopened.
     pub fn end_background(&mut self, unit: LunHandle) {
         let keys: Vec<usize> =
             self.tasks.iter().filter(|(_, t)| t.id.is_none() && t.is_on(unit)).map(|(key, _)| key).collect();
         self.end_tasks(&keys);
     }
 
-    /// Ends tasks: at once, or when the kernel has done with them.
+    /// Ends tasks, either immediately or when the kernel has finished their requests.
     pub fn end_tasks(&mut self, keys: &[usize]) {
         for &key in keys {
             let Some(running) = self.tasks.get_mut(key) else { continue };
@@ -474,7 +475,8 @@ impl Worker {
             if !running.busy {
                 self.finish_aborted(key);
             } else if let Some(channel) = self.channels.get(&running.works_on().handle) {
-                // What waits at a admission would keep whoever waits for the end of this task, and may be the one to open it.
+                // A request queued at a frozen I/O gate would block whoever waits for this task, and that may be the one who
+                // opens the gate.
                 channel.recall(key as u64);
             }
         }
@@ -483,7 +485,7 @@ impl Worker {
     fn finish_aborted(&mut self, key: usize) {
         let Some(running) = self.tasks.try_remove(key) else { return };
         let id = running.id;
-        // The range lock and the place are let go before anybody hears that the task is gone.
+        // Release the range lock and the LUN state before reporting that the task has ended.
         drop(running);
         if let Some(id) = id {
             with_machine!(self, task_aborted, id);
@@ -503,7 +505,7 @@ fn request(op: IoOp, pool: &Pool) -> Request {
     }
 }
 
-/// A worker's channel to the unit's device.
+/// Opens this worker's channel to the LUN's device.
 #[cold]
 fn open(unit: &Unit, context: &ChannelContext) -> Option<Rc<dyn Channel>> {
     let complain = |e: &_| tracing::error!("{}: no channel to its device: {e}", unit.name());
@@ -514,7 +516,7 @@ fn failed(kind: IoErrorKind) -> Input {
     Input::Io { result: Err(kind.into()), bufs: Bufs::new(), extents: Vec::new() }
 }
 
-/// Which way the data of a command go and how many bytes were asked for, by what the initiator said.
+/// The direction of a command's data, and the transfer length that the initiator expects.
 fn way_of(command: &scsi::Command) -> (Way, u64) {
     match command.cdb.first() {
         Some(0x08 | 0x28 | 0xa8 | 0x88) => (Way::Read, u64::from(command.expected_in)),

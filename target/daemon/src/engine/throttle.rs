@@ -1,15 +1,15 @@
-//! Limits of a unit: commands and bytes per second, over all threads.
+//! A LUN's rate limits in commands and bytes per second, across all threads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::Mono;
 
-/// How far the limits may be overdrawn before commands wait.
+/// How far the limits may be exceeded before commands are delayed.
 const BURST: Duration = Duration::from_millis(100);
 
-/// A virtual clock that each command pushes forward by its cost (the generic cell rate algorithm): a command starts
-/// when real time has caught up with it, less the burst.
+/// A virtual clock that each command advances by its cost (the generic cell rate algorithm). A command starts when real time has
+/// caught up with the clock, less the burst allowance.
 #[derive(Debug, Default)]
 pub(crate) struct Throttle {
     iops: Lane,
@@ -39,7 +39,7 @@ impl Lane {
 }
 
 impl Throttle {
-    /// Sets the limits; 0 is none.
+    /// Sets the limits. 0 means unlimited.
     pub fn set(&self, iops: u64, bytes_per_second: u64) {
         self.iops.per_second.store(iops, Ordering::Relaxed);
         self.bytes.per_second.store(bytes_per_second, Ordering::Relaxed);
@@ -51,7 +51,7 @@ impl Throttle {
         self.iops.per_second.load(Ordering::Relaxed) | self.bytes.per_second.load(Ordering::Relaxed) != 0
     }
 
-    /// Books a command of `bytes` and says when it may start.
+    /// Accounts for a command of `bytes`, and returns when it may start.
     pub fn reserve(&self, now: Mono, bytes: u64) -> Mono {
         self.iops.reserve(now, 1).max(self.bytes.reserve(now, bytes))
     }

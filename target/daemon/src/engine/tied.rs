@@ -1,4 +1,5 @@
-//! Units whose memory is the cluster's ([`crate::keeper`]): how a LUN says so, and what workers do for other nodes.
+//! Clustered LUNs, whose state the cluster persists ([`crate::keeper`]): how they are configured, and what workers do on behalf
+//! of other nodes.
 
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -13,7 +14,8 @@ use crate::keeper::{Order, Tied, Underway};
 use target_control::backend::{LunHandle, LunSpec, StoreType, TargetSnapshot};
 use target_control::error::Refusal;
 
-/// The unit's name in the cluster, and whether several nodes serve it at once: `cluster=NAME` or `shared=NAME` among its bsopts.
+/// Parses `cluster=NAME` or `shared=NAME` in bsopts into the LUN's cluster-wide name, and whether several nodes serve it
+/// concurrently.
 fn wanted(spec: &LunSpec) -> Result<Option<(&str, bool)>, Refusal> {
     let mut named = spec.own_options().map(|word| word.split_once('=').unwrap_or((word, "")));
     let mut named = named.by_ref().filter(|(key, _)| ["cluster", "shared"].contains(key));
@@ -32,7 +34,7 @@ impl Unit {
         self.tied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// None of its tasks runs any more: another node may have it.
+    /// Releases the LUN to other nodes, once none of its tasks is running.
     pub fn untie(&self) {
         let tied = self.tied().take();
         drop(tied);
@@ -40,7 +42,7 @@ impl Unit {
 }
 
 impl Shared {
-    /// Makes a new unit the cluster's, where its specification says so.
+    /// Registers a new LUN with the cluster, if its specification asks for that.
     pub fn tie(self: &Arc<Self>, unit: &Unit, spec: &LunSpec) -> Result<(), Refusal> {
         let Some((name, is_shared)) = wanted(spec)? else { return Ok(()) };
         let refusal = |why: &str| {
@@ -57,7 +59,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Refuses a medium of which this machine's page cache would have what another node has overwritten, or never got.
+    /// Refuses a backing store for a shared LUN if this host could hold data that another node has overwritten or never received.
     pub fn check_cache(&self, spec: &LunSpec) -> Result<(), Refusal> {
         let is_file = |path: &str| {
             spec.store != StoreType::Null
@@ -79,7 +81,7 @@ impl Shared {
         }
     }
 
-    /// Whether a target has a unit of the cluster whose commands this node would not answer.
+    /// Whether a target has a clustered LUN whose commands this node would not answer.
     pub fn waits_for_cluster(&self, target: &TargetSnapshot) -> bool {
         let mut units = target.luns.iter().filter_map(|&(_, handle)| self.unit(handle));
         self.config.keeper.as_ref().is_some_and(|keeper| keeper.is_used())
@@ -87,10 +89,10 @@ impl Shared {
     }
 }
 
-/// Hands an order to the workers. Those that have ended have nothing of the unit.
+/// Passes an order from the cluster to the workers. A worker that has exited no longer uses the LUN.
 fn give((shared, unit): &(Weak<Shared>, LunHandle), order: &Order, underway: &Arc<Underway>) {
     let Some(shared) = shared.upgrade() else { return };
-    // An abort is one worker's job, who has the others do their parts.
+    // An abort is one worker's job, and that worker involves the others.
     let workers = if matches!(order, Order::Cut) { usize::MAX } else { 1 };
     let _to_all = shared.to_all();
     for post in shared.posts().iter().take(workers) {
@@ -112,7 +114,7 @@ impl Worker {
                 for id in have_it.map(|(id, _)| *id).collect::<Vec<SessionId>>() {
                     self.end_session(id, true, CloseHow::Cut);
                 }
-                // Also what goes on without its command.
+                // Include background work that outlives its command.
                 let tasks: Vec<usize> =
                     self.tasks.iter().filter(|(_, t)| t.is_on(unit)).map(|(key, _)| key).collect();
                 self.end_tasks(&tasks);

@@ -1,4 +1,4 @@
-//! One reactor thread: its ring, its session machine, its tasks, and the loop that drives them.
+//! The worker on one reactor thread: its ring, session state machine and tasks, and the loop that drives them.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -41,10 +41,10 @@ impl Complete for Finished {
     }
 }
 
-/// See the module.
+/// The target's state on one reactor thread.
 pub(super) struct Worker {
     pub index: u32,
-    /// Of its thread.
+    /// The worker's token range on its reactor.
     pub lane: u8,
     pub shared: Arc<Shared>,
     pub ring: Rc<Ring>,
@@ -56,7 +56,7 @@ pub(super) struct Worker {
     pub mailbox: Mailbox<Mail>,
     pub post: Post<Mail>,
     pub listeners: Vec<Listener>,
-    /// Listeners that rest, and until when.
+    /// Listeners that are paused after a failed accept, and until when.
     pub accept_again: Vec<(Mono, usize)>,
     pub conns: Vec<Option<Conn>>,
     /// Connections whose receive may be armed again.
@@ -70,24 +70,24 @@ pub(super) struct Worker {
     /// Keys of tasks by the index of their [`target_session::TaskId`].
     pub by_task: Vec<usize>,
     pub throttled: std::collections::BinaryHeap<Throttled>,
-    /// Reads that wait for buffers: key and serial.
+    /// Reads that wait for buffers, as task key and serial number.
     pub starved: std::collections::VecDeque<(usize, u64)>,
-    /// When sessions that sit on buffers were looked for last.
+    /// The time of the last check for sessions that hold buffers.
     pub relieved: Mono,
     pub serial: u64,
     pub finished: Rc<Finished>,
     pub jobs: Jobs,
     pub stalls: Stalls,
     pub load: Balance,
-    /// When it was looked last whether a session should leave.
+    /// The time of the last check whether a session should move.
     pub balanced: Mono,
     pub leaving: Option<Departure>,
-    /// Held open by the ring: see [`crate::engine::admission`].
+    /// The daemon's lock file, which the ring keeps open. See [`crate::engine::admission`].
     _alive: Rc<Handle>,
     slow_logged: (u64, u32),
 }
 
-/// Calls a method of the machine with the worker's context.
+/// Calls a method of the session state machine with the worker's context.
 macro_rules! with_machine {
     ($self:ident, $method:ident $(, $arg:expr)*) => {{
         let mut cx = target_session::Cx {
@@ -102,7 +102,7 @@ macro_rules! with_machine {
 pub(super) use with_machine;
 
 impl Worker {
-    /// The worker of that number, on the thread of `home`.
+    /// Creates worker `index` on the reactor `home`.
     pub fn new(index: u32, shared: &Arc<Shared>, home: &HomeContext, lane: u8) -> Self {
         let ring = Rc::clone(home.ring());
         ring.set_spins(shared.config.spin);
@@ -152,7 +152,7 @@ impl Worker {
         }
     }
 
-    /// Handles what is at hand; false where nothing was.
+    /// Handles completed requests and pending actions. Returns false if there were none.
     fn progress(&mut self) -> bool {
         let mut any = false;
         let mut finished = std::mem::take(&mut *self.finished.0.borrow_mut());
@@ -161,7 +161,7 @@ impl Worker {
             for (key, request) in finished.drain(..) {
                 self.request_done(key as usize, request);
             }
-            // The vector goes back, so that its memory is reused; what came meanwhile stays.
+            // Put the vector back to reuse its memory, keeping any completions that arrived in the meantime.
             let mut slot = self.finished.0.borrow_mut();
             finished.append(&mut slot);
             *slot = finished;
@@ -238,21 +238,21 @@ impl Worker {
                 let _ = answer.send(self.ask_away(&connections));
             }
             Mail::Fence { closing, index, answer } => {
-                // Whoever asked may have given up.
+                // The requester may have timed out.
                 let _ = answer.send((index, self.fence(&closing)));
             }
         }
     }
 
-    /// Sends `mail` to worker `to`, which may be this one. A full mailbox is waited out for a moment: its owner never
-    /// waits for us, so it is emptied.
+    /// Sends `mail` to worker `to`, which may be this one. If the queue is full, retries briefly: its owner never waits for this
+    /// worker, so it will drain.
     pub fn send(&self, to: u32, mail: Mail) {
         let Some(post) = self.shared.posts().get(to as usize) else { return };
         let mut mail = mail;
         for _ in 0..1000 {
             match post.send(mail) {
                 Ok(()) => return,
-                // The engine ends.
+                // The engine is shutting down.
                 Err(_) if !post.is_open() => return,
                 Err(full) => mail = full.0,
             }
@@ -261,7 +261,7 @@ impl Worker {
         tracing::error!("reactor {to} does not take its mail");
     }
 
-    /// Logs a slow command, a few a second at most.
+    /// Logs a slow command, at most a few per second.
     pub fn log_slow(&mut self, who: &str, unit: &str, cdb: &[u8], took: Duration) {
         const A_SECOND: u32 = 10;
         let second = self.now.as_nanos() / 1_000_000_000;
@@ -285,7 +285,7 @@ impl Resident for Worker {
             Event::Accepted { token, result } => self.accepted(token as usize, result),
             Event::Received { token, batch, result } => self.received(conn_of(token), batch, result),
             Event::Sent { token, batch, result } => self.sent(conn_of(token), batch, result),
-            // A target calls nobody.
+            // A target makes no outgoing connections.
             Event::Connected { .. } | Event::Ready { .. } => {}
             Event::Woken => {
                 while let Some(mail) = self.mailbox.take() {
@@ -295,7 +295,7 @@ impl Resident for Worker {
         }
     }
 
-    /// Sends only when nothing else is to be done, so that all that is ready goes in one message.
+    /// Runs one loop iteration. Sends only when there is no other work, so that everything that is ready goes into one message.
     fn turn(&mut self, now: Mono) -> bool {
         self.now = now;
         self.feed_starved();

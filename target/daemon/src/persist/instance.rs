@@ -1,4 +1,4 @@
-//! This installation's own number, from which serial numbers of logical units are made.
+//! This installation's instance ID, from which the serial numbers of LUNs are derived.
 
 use std::fs;
 use std::io;
@@ -11,8 +11,8 @@ use super::{ID_BYTES, PersistError, STATE_DIR};
 
 const MACHINE_ID: &str = "/etc/machine-id";
 
-/// The number, kept in /var/lib/plinth/instance-id. It follows from /etc/machine-id, so that it is the same one where the file
-/// could not be written at a first start; without a machine id it is random, and has to be kept.
+/// The instance ID, stored in /var/lib/plinth/instance-id. It is derived from /etc/machine-id, so it stays the same even if the
+/// file could not be written at the first start. Without a machine ID it is random, and must be stored.
 pub fn instance_id(root: &Root) -> Result<[u8; ID_BYTES], PersistError> {
     let path = root.join(STATE_DIR).join("instance-id");
     let refused = |what, source| PersistError::Io { path: path.clone(), what, source };
@@ -41,7 +41,7 @@ pub fn instance_id(root: &Root) -> Result<[u8; ID_BYTES], PersistError> {
     }
 }
 
-/// What follows from the machine's id; none where it has none (yet).
+/// Derives the ID from the machine ID. `None` if the host has none (yet).
 fn machine(path: &Path) -> Option<[u8; ID_BYTES]> {
     let text = fs::read_to_string(path).ok()?;
     let text = text.trim();
@@ -89,7 +89,7 @@ mod tests {
         let (dir, root) = root();
         fs::create_dir_all(dir.path().join("etc")).unwrap();
         fs::write(dir.path().join("etc/machine-id"), "0123456789abcdef0123456789abcdef\n").unwrap();
-        // In the way of the new file.
+        // Prevents the new file from being written.
         let obstacle = dir.path().join("var/lib/plinth/instance-id.new");
         fs::create_dir_all(obstacle.join("x")).unwrap();
         let first = instance_id(&root).unwrap();
