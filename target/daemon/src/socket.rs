@@ -1,4 +1,4 @@
-//! The management socket: its path, its lock, who may speak, and how long.
+//! The management socket: its path, lock file, access control and timeouts.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -13,19 +13,19 @@ use target_control::mgmt::{
     encode_response,
 };
 
-/// The variable that replaces the socket's path; the control port is still appended.
+/// The environment variable that overrides the socket's path. The control port is still appended.
 pub const PATH_VARIABLE: &str = "TGT_IPC_SOCKET";
 /// The socket's path without the control port.
 pub const PATH_DEFAULT: &str = "/var/run/tgtd/socket";
-/// Bytes of the answer that a client takes at most.
+/// Maximum size of a reply that a client accepts.
 const RESPONSE_TEXT_MAX: usize = 1 << 30;
-/// How long a client of ours may take for its request and for reading the answer.
+/// How long a client may take to send its request, and to read the reply.
 const CLIENT_SECONDS_MAX: u64 = 10;
 
-/// A daemon that does not listen after so long is not waited for.
+/// How long a client waits for a starting daemon to listen.
 const START_SECONDS_MAX: u64 = 3;
 
-/// The socket of a control port. `variable` is the value of [`PATH_VARIABLE`].
+/// The socket path for a control port. `variable` is the value of [`PATH_VARIABLE`].
 pub fn path(root: &Root, variable: Option<&str>, control_port: i16) -> PathBuf {
     let prefix = match variable.filter(|p| !p.is_empty()) {
         Some(p) => PathBuf::from(p),
@@ -36,8 +36,8 @@ pub fn path(root: &Root, variable: Option<&str>, control_port: i16) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// A listening management socket. Like tgt's, the file stays when the daemon ends: a client that waits for the end sees
-/// connections refused.
+/// A listening management socket. As in tgt, the file remains after the daemon exits, so a client that waits for the exit sees
+/// its connections refused.
 #[derive(Debug)]
 pub struct Socket {
     listener: UnixListener,
@@ -45,7 +45,7 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Takes the lock beside the path and listens. Fails where another daemon holds the lock.
+    /// Takes the lock file next to `path`, and listens. Fails if another daemon holds the lock.
     pub fn bind(path: &Path) -> io::Result<Socket> {
         let describe = |what: &str, e: io::Error| io::Error::new(e.kind(), format!("{what}: {e}"));
         if let Some(dir) = path.parent() {
@@ -72,16 +72,16 @@ impl Socket {
         &self.listener
     }
 
-    /// Waits for one client, reads its request, answers with what `apply` says. Clients that are not of the daemon's user
-    /// and group, or that send no request, are dropped; that is not an error. The answer of `apply` comes with whether
-    /// the daemon ends now; true is returned after the answer is out.
+    /// Accepts one client, reads its request, and replies with the result of `apply`. Clients with a different user or group than
+    /// the daemon, or that send no request, are dropped without an error. Returns true, after replying, if `apply` says that the
+    /// daemon must exit.
     pub fn serve_one(&self, apply: &mut dyn FnMut(Request) -> (Response, bool)) -> io::Result<bool> {
         let (stream, _) = self.listener.accept()?;
         Ok(serve(&stream, apply).unwrap_or(false))
     }
 }
 
-/// fcntl locks, as tgt takes them, keep a stock tgtd out; a flock keeps out a second daemon of ours.
+/// Takes both kinds of lock: tgt's fcntl lock excludes a stock tgtd, and the flock excludes a second Plinth daemon.
 fn take_lock(lock: &File, path: &Path) -> io::Result<()> {
     let taken =
         |_| io::Error::new(io::ErrorKind::AddrInUse, format!("another tgtd is using {}", path.display()));
@@ -89,7 +89,8 @@ fn take_lock(lock: &File, path: &Path) -> io::Result<()> {
     rustix::fs::fcntl_lock(lock, FlockOperation::NonBlockingLockExclusive).map_err(taken)
 }
 
-/// One client: check, read, apply, answer. True where the daemon ends now, whether or not the client took its answer.
+/// Serves one client: checks it, reads its request, applies it and replies. Returns true if the daemon must exit, whether or not
+/// the client read the reply.
 pub fn serve(stream: &UnixStream, apply: &mut dyn FnMut(Request) -> (Response, bool)) -> io::Result<bool> {
     let peer = rustix::net::sockopt::socket_peercred(stream)?;
     if peer.uid != rustix::process::getuid() || peer.gid != rustix::process::getgid() {
@@ -111,7 +112,7 @@ fn read_request(from: &mut impl Read) -> io::Result<Request> {
     header.with_payload(&payload).map_err(malformed)
 }
 
-/// A stream whose whole transfer, not each read of it, has to be over in time.
+/// A stream with one deadline for the whole transfer, rather than a timeout for each read.
 struct Deadline<'a> {
     stream: &'a UnixStream,
     end: Instant,
@@ -146,19 +147,19 @@ impl Write for Deadline<'_> {
     }
 }
 
-/// Why a client has no answer.
+/// Why a client got no reply.
 #[derive(Debug)]
 pub enum ClientError {
-    /// The request could not be sent: no daemon.
+    /// The request could not be sent, because no daemon is listening.
     Send(io::Error),
-    /// The daemon closed the connection without an answer.
+    /// The daemon closed the connection without replying.
     Closed,
-    /// The answer stopped in the middle, or makes no sense.
+    /// The reply was truncated or malformed.
     Receive(io::Error),
 }
 
-/// Connects to the daemon. Init scripts ask as soon as they have started it in the background (Debian's /etc/init.d/tgt): one that is
-/// about to listen is waited for.
+/// Connects to the daemon, waiting if it is about to listen. Init scripts (Debian's /etc/init.d/tgt) send requests right after
+/// starting it in the background.
 fn connect(path: &Path) -> io::Result<UnixStream> {
     let until = Instant::now() + Duration::from_secs(START_SECONDS_MAX);
     loop {
@@ -175,7 +176,7 @@ fn connect(path: &Path) -> io::Result<UnixStream> {
     }
 }
 
-/// A tgtd was started just now, or start-stop-daemon is about to become one.
+/// Whether a tgtd has just started, or start-stop-daemon is about to exec one.
 fn is_starting() -> bool {
     let uptime = std::fs::read_to_string("/proc/uptime").unwrap_or_default();
     let now = uptime.split('.').next().and_then(|seconds| seconds.parse::<u64>().ok());
@@ -189,17 +190,18 @@ fn is_starting() -> bool {
     })
 }
 
-/// The name of a process, and the tick at which it began (proc(5)).
+/// A process's name and start time in clock ticks (proc(5)).
 fn name_and_start(stat: &str) -> Option<(&str, u64)> {
     let (head, rest) = stat.rsplit_once(") ")?;
     let (_, name) = head.split_once('(')?;
     Some((name, rest.split(' ').nth(19)?.parse().ok()?))
 }
 
-/// Sends `request` to the daemon at `path` and waits for its answer.
+/// Sends `request` to the daemon at `path` and waits for its reply.
 pub fn call(path: &Path, request: &Request) -> Result<Answer, ClientError> {
     let mut stream = connect(path).map_err(ClientError::Send)?;
-    // A daemon that refuses a request by its header has already closed its end: its answer, if any, counts.
+    // A daemon that refuses a request by its header may already have closed its end. Read its reply, if any, even if the write
+    // fails.
     let sent = stream.write_all(&request.encode());
     let mut header = [0; RESPONSE_BYTES];
     let mut have = 0;

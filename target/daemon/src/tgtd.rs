@@ -1,4 +1,4 @@
-//! The target daemon: the control plane on the management socket, the engine behind it, signals, the metrics endpoint.
+//! The target daemon: the control plane on the management socket, the engine, signal handling and the metrics endpoint.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -26,47 +26,47 @@ use target_control::mgmt::{Mode, Op, Request, Response};
 use target_control::served::{Serve, ServedView};
 use target_control::summary::Summary;
 
-/// What the names of the target's metrics begin with.
+/// The prefix of the target's metric names.
 pub const METRICS_PREFIX: &str = "plinth_target";
 
-/// How often it is looked whether media are there that were not.
+/// How often to check whether missing backing stores have appeared.
 const MEDIA_WATCH: Duration = Duration::from_secs(5);
 
-/// How the daemon is started.
+/// The daemon's startup options.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Stay in the foreground.
     pub foreground: bool,
-    /// The management socket's number.
+    /// The control port, which selects the management socket.
     pub control_port: i16,
-    /// Reactor threads; 0: one a core.
+    /// The number of reactor threads. 0 starts one per core.
     pub threads: usize,
     /// Where to write the process id.
     pub pid_file: Option<PathBuf>,
-    /// Debug messages.
+    /// Log debug messages.
     pub debug: bool,
-    /// `portal=host:port`, `nop_interval=N`, `nop_count=N`, by commas.
+    /// A comma-separated list of `portal=host:port`, `nop_interval=N` and `nop_count=N`.
     pub iscsi: String,
-    /// Keep what is configured across restarts.
+    /// Persist the configuration across restarts.
     pub persist: bool,
-    /// Where metrics are served; none: nowhere.
+    /// The address on which to serve metrics, if any.
     pub metrics: Option<std::net::SocketAddr>,
-    /// Commands that take longer are logged, milliseconds; 0: none.
+    /// Commands that take longer than this many milliseconds are logged. 0 disables the logging.
     pub slow_request_ms: u64,
-    /// Spin a little before sleeping.
+    /// Spin briefly before sleeping.
     pub spin: bool,
-    /// Stands for `/` in every path.
+    /// Replaces `/` in every path.
     pub root: Root,
-    /// Devices that can back a unit by their names.
+    /// Devices that can back a LUN by name.
     pub registry: Arc<block::Registry>,
-    /// The thread that has these, where there is one.
+    /// The reactor that owns those devices, if there is one.
     pub home: Option<reactor::Home>,
-    /// What its node's cluster has to do with it.
+    /// The link to the node's cluster, for targets that are cluster services.
     pub services: Arc<Services>,
 }
 
-/// Runs the daemon as `options` say; `arguments` are those that made them, for the daemon in the background. Returns when
-/// the daemon has ended, or has gone to the background.
+/// Runs the daemon with `options`. `arguments` is the original command line, for starting the daemon in the background. Returns
+/// when the daemon has exited or moved to the background.
 pub fn run(options: Options, arguments: &[OsString]) -> Result<()> {
     let how = How { name: "tgtd", arguments, foreground: options.foreground, debug: options.debug };
     service::run(how, |service| {
@@ -85,20 +85,20 @@ pub fn run(options: Options, arguments: &[OsString]) -> Result<()> {
     })
 }
 
-/// What is changed by one request at a time.
+/// The control plane, which handles one request at a time.
 pub(crate) struct Plane {
     manager: Manager,
     pub backend: EngineBackend,
 }
 
-/// The shared plane.
+/// The control plane behind its lock.
 pub(crate) type SharedPlane = Arc<Mutex<Plane>>;
 
 pub(crate) fn lock(plane: &SharedPlane) -> MutexGuard<'_, Plane> {
     plane.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A running daemon, also for programs that hold one inside of themselves.
+/// A running target daemon. Other programs can embed it.
 pub struct Daemon {
     engine: Engine,
     plane: SharedPlane,
@@ -107,12 +107,13 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// Starts engine, portals, management socket and, where asked for, metrics. `end` is told when `tgtadm` ends it.
+    /// Starts the engine, the portals, the management socket and, if requested, metrics. `end` is notified when `tgtadm` stops
+    /// the daemon.
     pub fn start(options: Options, end: Teller) -> Result<Daemon> {
         Daemon::start_in(None, options, end)
     }
 
-    /// The same on a node that may be in a cluster.
+    /// Like `start`, on a node that may be in a cluster.
     pub fn start_in(keeper: Option<Arc<Keeper>>, options: Options, end: Teller) -> Result<Daemon> {
         let variable = std::env::var(PATH_VARIABLE).ok();
         let socket_path = socket::path(&options.root, variable.as_deref(), options.control_port);
@@ -164,7 +165,7 @@ impl Daemon {
         &self.socket_path
     }
 
-    /// The way to its control plane: for all that may wait for a change of the configuration.
+    /// A handle to the control plane, for callers that can afford to wait for a configuration change.
     pub fn handle(&self) -> Handle {
         Handle {
             plane: Arc::downgrade(&self.plane),
@@ -173,22 +174,22 @@ impl Daemon {
         }
     }
 
-    /// What the target has, for a registry called [`METRICS_PREFIX`].
+    /// The target's metrics, for a registry called [`METRICS_PREFIX`].
     pub fn metrics(&self) -> Box<dyn Collector> {
         Box::new(Units(self.engine.backend()))
     }
 
-    /// What tells of sessions, and of what they do.
+    /// A read-only view of the sessions and their traffic.
     pub fn onlooker(&self) -> crate::Onlooker {
         crate::Onlooker(self.engine.backend())
     }
 
-    /// What keeps fenced nodes of clusters out, without waiting for a change of the configuration. The handle may outlive the daemon.
+    /// A handle for fencing cluster nodes, which never waits for a configuration change. It may outlive the daemon.
     pub fn admission(&self) -> Admission {
         self.engine.admission()
     }
 
-    /// Ends it: sessions are dropped, devices closed.
+    /// Stops the daemon, dropping its sessions and closing its devices.
     pub fn stop(self) {
         lock(&self.plane).manager.finish();
         self.engine.stop();
@@ -201,7 +202,7 @@ impl Daemon {
     }
 }
 
-/// A request, and whether the daemon ends after its answer.
+/// Applies a request. Also returns whether the daemon must exit after replying.
 fn apply(plane: &SharedPlane, request: &Request) -> (Response, bool) {
     let mut guard = lock(plane);
     let plane = &mut *guard;
@@ -214,7 +215,8 @@ fn apply(plane: &SharedPlane, request: &Request) -> (Response, bool) {
     (response, ends)
 }
 
-/// The control plane of a daemon, for whoever runs in the same process. It may outlive the daemon, and keeps nothing of it open.
+/// A handle to a daemon's control plane, for callers in the same process. It may outlive the daemon, and keeps none of its
+/// resources open.
 #[derive(Clone)]
 pub struct Handle {
     plane: Weak<Mutex<Plane>>,
@@ -223,14 +225,14 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Carries out a request of tgtadm. One that ends the daemon is for its socket.
+    /// Applies a tgtadm request. A request to stop the daemon takes effect only on the management socket.
     pub fn apply(&self, request: &Request) -> Response {
         let plane =
             self.plane.upgrade().ok_or_else(|| Refusal::new(TgtError::Unknown, "the target has ended"))?;
         apply(&plane, request).0
     }
 
-    /// Does something with the target called `name`, which is a service of the cluster.
+    /// Applies an operation to the target called `name`, which is a cluster service.
     pub fn serve(&self, name: &str, what: &Serve) -> Result<(), Refusal> {
         let plane =
             self.plane.upgrade().ok_or_else(|| Refusal::new(TgtError::Unknown, "the target has ended"))?;
@@ -251,17 +253,17 @@ impl Handle {
                 manager.serve(name, &Serve::NoTarget, backend)?;
                 listen(manager, backend).and(Err(refusal))
             }
-            // What cannot be listened at then is another target's portal.
+            // After a removal, a failure to listen concerns another target's portal.
             _ => Ok(()),
         }
     }
 
-    /// Asks the sessions to log out that have one of these connections, with the target's end first. Says how many there were.
+    /// Asks the sessions with these (local, peer) connections to log out. Returns the number of sessions.
     pub fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> usize {
         self.plane.upgrade().map_or(0, |plane| lock(&plane).backend.ask_away(connections))
     }
 
-    /// The targets that are services of the cluster, and run here.
+    /// The cluster services' targets that run on this node.
     pub fn served(&self) -> Vec<ServedView> {
         self.plane.upgrade().map(|plane| lock(&plane).manager.control().served()).unwrap_or_default()
     }
@@ -271,14 +273,14 @@ impl Handle {
         &self.socket_path
     }
 
-    /// What is configured, and what runs of it; none: it has ended.
+    /// The configuration and its current state. `None` if the daemon has stopped.
     pub fn summary(&self) -> Option<Summary> {
         let plane = self.plane.upgrade()?;
         let plane = lock(&plane);
         Some(Summary { fenced: self.admission.closed(), ..plane.manager.control().summary(&plane.backend) })
     }
 
-    /// Units that stand on the device called `name`: targets and numbers.
+    /// The LUNs backed by the device called `name`, as target name and LUN.
     pub fn units_on(&self, name: &str) -> Vec<(String, u64)> {
         let Some(plane) = self.plane.upgrade() else { return Vec::new() };
         let plane = lock(&plane);
@@ -286,9 +288,9 @@ impl Handle {
         there.map(|(target, _, lun, _)| (target.to_owned(), lun)).collect()
     }
 
-    /// Gives units the files and devices that were not there at the start, once they are. Until the daemon has ended.
+    /// Attaches the files and devices that were missing at startup when they appear. Runs until the daemon stops.
     fn wait_for_media(&self) {
-        // One that cannot be opened is tried again when it has been away.
+        // A path that fails to open is retried only after it has disappeared and reappeared.
         let mut tried = BTreeSet::<String>::new();
         loop {
             let Some(plane) = self.plane.upgrade() else { return };
@@ -297,7 +299,7 @@ impl Handle {
             tried
                 .retain(|path| missing.contains(path) && (remote::is_name(path) || Path::new(path).exists()));
             for path in missing {
-                // Opened here, where nobody waits for it.
+                // Open it here, outside the control plane's lock, so that nobody waits for it.
                 let disk = (remote::is_name(&path) && !tried.contains(&path)).then(|| remote::open(&path));
                 if (matches!(disk, Some(Ok(_))) || Path::new(&path).exists()) && tried.insert(path.clone()) {
                     self.device_came(&path);
@@ -307,13 +309,13 @@ impl Handle {
         }
     }
 
-    /// Has units on the device called `name` look at what other nodes have of it.
+    /// Updates the LUNs on the device called `name` after a change in how other nodes use it.
     pub fn follow(&self, name: &str) {
         self.plane.upgrade().iter().for_each(|plane| lock(plane).backend.follow(name));
     }
 
-    /// Opens the device called `name` anew for all units on it. Their sessions end, and with them what initiators sent before and gave up
-    /// since: they log in again.
+    /// Reopens the device called `name` for all LUNs on it. Their sessions are dropped, which discards commands that initiators
+    /// sent earlier and have since abandoned. The initiators then log in again.
     pub fn renew(&self, name: &str) {
         let Some(plane) = self.plane.upgrade() else { return };
         let mut guard = lock(&plane);
@@ -324,7 +326,7 @@ impl Handle {
         plane.backend.reopen(name);
     }
 
-    /// Tells it that the device called `name` is there again: units that were configured on it and found it missing get it.
+    /// Reports that the device called `name` is available again, and attaches it to the LUNs that found it missing.
     pub fn device_came(&self, name: &str) {
         let Some(plane) = self.plane.upgrade() else { return };
         let mut guard = lock(&plane);

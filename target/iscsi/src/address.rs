@@ -3,21 +3,21 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-/// The port of iSCSI (RFC 7143 13.8).
+/// The default iSCSI port (RFC 7143 13.8).
 pub const PORT: u16 = 3260;
 /// The longest domain name (RFC 1035 2.3.4).
 const DOMAIN_BYTES_MAX: usize = 255;
 
-/// Where a host is.
+/// The host part of a TargetAddress.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Host {
-    /// By number.
+    /// An IP address.
     Ip(IpAddr),
-    /// By DNS name.
+    /// A DNS name.
     Domain(String),
 }
 
-/// A portal as it stands in a TargetAddress.
+/// A portal, as written in a TargetAddress.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TargetAddress {
     /// Host.
@@ -34,12 +34,12 @@ pub struct TargetAddress {
 pub struct AddressError(pub &'static str);
 
 impl TargetAddress {
-    /// That of a socket address in a portal group.
+    /// The TargetAddress of a socket address in a portal group.
     pub fn of(at: SocketAddr, group: Option<u16>) -> Self {
         TargetAddress { host: Host::Ip(at.ip()), port: at.port(), group }
     }
 
-    /// Reads one.
+    /// Parses a TargetAddress.
     pub fn parse(text: &str) -> Result<Self, AddressError> {
         let (place, group) = match text.rsplit_once(',') {
             Some((place, group)) => (place, Some(number(group, "bad portal group tag")?)),

@@ -1,17 +1,17 @@
-//! PDUs on their way out, of either end: with their digests and padding.
+//! Serializes outgoing PDUs with their digests and padding, for both target and initiator.
 
 use block::TxBatch;
 
 use crate::digest::{self, Crc32c};
 use crate::pdu::{Bhs, padding};
 
-/// Puts the pieces of PDUs into what is sent next.
+/// Appends the parts of PDUs to the next send.
 pub trait PutPdu {
-    /// Puts a header, with its digest where there is one.
+    /// Appends a header, and its digest if enabled.
     fn put_header(&mut self, bhs: &Bhs, digest: bool);
-    /// Puts a whole data segment among the headers, with padding and digest. Nothing where there are no bytes.
+    /// Copies a whole data segment in among the headers, with padding and digest. Does nothing if it is empty.
     fn put_data(&mut self, bytes: &[u8], digest: bool);
-    /// Ends a data segment of `len` bytes with its padding, and with its digest where there is one.
+    /// Ends a data segment of `len` bytes with its padding, and its digest if given.
     fn end_data(&mut self, len: usize, digest: Option<Crc32c>);
 }
 

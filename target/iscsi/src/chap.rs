@@ -11,10 +11,10 @@
 //! ```
 //!
 //! Invariants:
-//! * A response is compared in constant time; an unknown user and a wrong secret run the same code and give the same error.
-//! * A target proves itself only after the initiator has (RFC 7143 12.1.3), never to its own challenge, and never with a
-//!   secret that also serves the other direction (RFC 7143 9.2.1): either would let an impostor have a response computed.
-//! * Secrets are in no `Debug` and in no error.
+//! * Responses are compared in constant time. An unknown user and a wrong secret run the same code and give the same error.
+//! * A target authenticates only after the initiator has (RFC 7143 12.1.3). It never answers its own challenge, and never uses a
+//!   secret that also serves the other direction (RFC 7143 9.2.1), because either would let an impostor have a response computed.
+//! * Secrets never appear in `Debug` output or in errors.
 
 use std::fmt;
 
@@ -27,38 +27,38 @@ use crate::pdu::LoginStatus;
 use crate::text::TextWriter;
 use crate::text::value::{self, Hex};
 
-/// The largest challenge or response, bytes (RFC 7143 12.1.3).
+/// Maximum size of a challenge or response, in bytes (RFC 7143 12.1.3).
 pub const CHAP_BINARY_MAX: usize = 1024;
 
 const METHOD_CHAP: &str = "CHAP";
 
 macro_rules! algorithms {
     ($($(#[$about:meta])* $algorithm:ident = $code:literal, $name:literal, $hash:ty;)*) => {
-        /// The hash of a response (RFC 7143 12.1.3; IANA, PPP Authentication Algorithms).
+        /// The hash algorithm of a CHAP response (RFC 7143 12.1.3; IANA, PPP Authentication Algorithms).
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Algorithm {
             $($(#[$about])* $algorithm = $code,)*
         }
 
         impl Algorithm {
-            /// All of them, the strongest first.
+            /// All algorithms, strongest first.
             pub const ALL: [Algorithm; [$($code),*].len()] = [$(Algorithm::$algorithm),*];
 
-            /// Its name in settings.
+            /// The algorithm's name in settings.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Algorithm::$algorithm => $name,)*
                 }
             }
 
-            /// Bytes of a response; challenges are made as long.
+            /// The size of a response in bytes. Generated challenges have the same size.
             pub fn digest_len(self) -> usize {
                 match self {
                     $(Algorithm::$algorithm => <$hash as Digest>::output_size(),)*
                 }
             }
 
-            /// The response of `secret` to a challenge (RFC 1994 4.1).
+            /// Computes the response to a challenge with `secret` (RFC 1994 4.1).
             pub fn response(self, identifier: u8, secret: &[u8], challenge: &[u8]) -> Vec<u8> {
                 let parts = [&[identifier][..], secret, challenge];
                 match self {
@@ -88,17 +88,17 @@ fn hash<D: Digest>(parts: [&[u8]; 3]) -> Vec<u8> {
 }
 
 impl Algorithm {
-    /// Its number.
+    /// The algorithm's number in CHAP_A.
     pub const fn code(self) -> u8 {
         self as u8
     }
 
-    /// The algorithm of that number.
+    /// Looks up an algorithm by number.
     pub fn from_code(code: u64) -> Option<Algorithm> {
         Algorithm::ALL.into_iter().find(|a| u64::from(a.code()) == code)
     }
 
-    /// The algorithm of that name, in any letter case; an error says which names there are.
+    /// Looks up an algorithm by name, ignoring case. The error lists the valid names.
     pub fn from_name(name: &str) -> Result<Algorithm, String> {
         let found = Algorithm::ALL.into_iter().find(|a| a.name().eq_ignore_ascii_case(name));
         found.ok_or_else(|| {
@@ -133,55 +133,55 @@ impl fmt::Debug for Account {
 /// Why an authentication failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
-    /// No method that both take.
+    /// The two sides have no method in common.
     #[error("AuthMethod={theirs}: {ours} is required here")]
     NoMethod {
-        /// What the peer takes.
+        /// The methods that the peer accepts.
         theirs: String,
-        /// What this side takes.
+        /// The methods that this side accepts.
         ours: &'static str,
     },
-    /// No algorithm that both take.
+    /// The two sides have no algorithm in common.
     #[error("CHAP_A={theirs}: one of {ours} is required here")]
     NoAlgorithm {
-        /// What the peer takes.
+        /// The algorithms that the peer accepts.
         theirs: String,
-        /// What this side takes.
+        /// The algorithms that this side accepts.
         ours: String,
     },
-    /// Wrong user or wrong secret; which of them is not told.
+    /// The user or the secret is wrong. The error does not reveal which.
     #[error("user {0:?} or its secret is wrong")]
     Refused(String),
-    /// A challenge that came back.
+    /// The peer reflected this side's challenge.
     #[error("the peer's challenge is the one that this side sent (reflection, RFC 7143 9.2.1)")]
     Reflected,
-    /// One secret for both directions.
+    /// Both directions use the same secret.
     #[error("the same secret serves both directions; RFC 7143 9.2.1 asks for two")]
     SameSecret,
-    /// Mutual authentication without an account for it.
+    /// The initiator asked for mutual authentication, but there is no outgoing account.
     #[error("the initiator asks the target to authenticate, and there is no outgoing account")]
     NoOutgoingAccount,
-    /// A key that has to be there.
+    /// A required key is missing.
     #[error("{} is missing", .0.name())]
     Missing(Key),
-    /// A key that must not be there.
+    /// A key is not allowed in this step.
     #[error("{} is out of turn", .0.name())]
     Unexpected(Key),
-    /// A value that is not what its key takes.
+    /// A key has an invalid value.
     #[error("the value of {} is not {expected}", key.name())]
     BadValue {
         /// The key.
         key: Key,
-        /// What would be right.
+        /// What was expected.
         expected: &'static str,
     },
-    /// A step after the end.
+    /// A step was attempted after authentication had ended.
     #[error("authentication is over")]
     Over,
 }
 
 impl AuthError {
-    /// The status of the Login Response that says so (RFC 7143 11.13.5).
+    /// The Login Response status for this error (RFC 7143 11.13.5).
     pub const fn login_status(&self) -> LoginStatus {
         match self {
             AuthError::Missing(_) => LoginStatus::MissingParameter,
@@ -193,12 +193,12 @@ impl AuthError {
     }
 }
 
-/// How far an authentication is.
+/// The state of an authentication after a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// The peer speaks next.
+    /// The peer must send the next step.
     Continue,
-    /// It is done. What was written is still to be sent.
+    /// Authentication is complete. Any output that was written must still be sent.
     Done,
 }
 
@@ -229,13 +229,13 @@ impl Challenge {
     }
 }
 
-/// The keys of one step; all of them have to be used.
+/// The keys of one step. No unexpected key is allowed.
 struct Keys<'k, 't> {
     keys: &'k [(Key, &'t str)],
 }
 
 impl<'k, 't> Keys<'k, 't> {
-    /// Refuses keys that this step has no use for.
+    /// Rejects any key that is not in `expected`.
     fn only(keys: &'k [(Key, &'t str)], expected: &[Key]) -> Result<Self, AuthError> {
         match keys.iter().find(|(key, _)| !expected.contains(key)) {
             Some(&(key, _)) => Err(AuthError::Unexpected(key)),
@@ -286,8 +286,8 @@ pub struct TargetAuth {
 }
 
 impl TargetAuth {
-    /// One that lets the users of `incoming` pass, or everybody where there are none; that proves itself as `outgoing`
-    /// where it is asked to; with these algorithms, the preferred first (none given: all, the strongest first).
+    /// Creates an authenticator that admits the users in `incoming`, or everyone if there are none. On request, the target
+    /// authenticates as `outgoing`. `algorithms` is in order of preference; if it is empty, all are used, strongest first.
     pub fn new(incoming: Vec<Account>, outgoing: Option<Account>, algorithms: &[Algorithm]) -> Self {
         let algorithms = if algorithms.is_empty() { &Algorithm::ALL } else { algorithms };
         TargetAuth {
@@ -308,12 +308,12 @@ impl TargetAuth {
         }
     }
 
-    /// Who authenticated, once done with CHAP.
+    /// The authenticated user, once CHAP has succeeded.
     pub fn user(&self) -> Option<&str> {
         self.user.as_deref()
     }
 
-    /// Takes the authentication keys of one text and writes the answer. After an error there is no going on.
+    /// Processes the authentication keys of one text, and writes the reply. Any error is final.
     pub fn step(
         &mut self,
         keys: &[(Key, &str)],
@@ -394,9 +394,9 @@ impl TargetAuth {
         Ok(TargetState::Done)
     }
 
-    /// The secret of `user`, where `response` proves that the initiator has it.
+    /// Returns the secret of `user` if `response` proves that the initiator has it.
     fn verify(&self, challenge: &Challenge, user: &str, response: &[u8]) -> Result<&[u8], AuthError> {
-        // Against timing, an unknown user is checked too, with a secret that cannot let it pass.
+        // To avoid a timing leak, also check an unknown user, with a dummy secret that cannot admit it.
         let mut secret: &[u8] = b"nobody's secret.";
         let mut known = Choice::from(0);
         for account in &self.incoming {
@@ -431,8 +431,8 @@ pub struct InitiatorAuth {
 }
 
 impl InitiatorAuth {
-    /// One that authenticates as `account`, or not at all; that wants the target to prove itself as `target`, if given;
-    /// with these algorithms, the preferred first (none given: all, the strongest first).
+    /// Creates an authenticator that logs in as `account`, if given, and requires the target to authenticate as `target`, if
+    /// given. `algorithms` is in order of preference; if it is empty, all are used, strongest first.
     pub fn new(
         account: Option<Account>,
         target: Option<Account>,
@@ -447,7 +447,7 @@ impl InitiatorAuth {
         Ok(InitiatorAuth { account, target, algorithms: algorithms.to_vec(), state: InitiatorState::Start })
     }
 
-    /// Writes the proposal of methods. None is among them only where the target need not prove itself.
+    /// Writes the proposed methods. They include None only if the target need not authenticate.
     pub fn start(&mut self, out: &mut TextWriter) {
         let methods = match (&self.account, &self.target) {
             (None, _) => value::NONE,
@@ -458,7 +458,7 @@ impl InitiatorAuth {
         self.state = InitiatorState::Method;
     }
 
-    /// Takes the authentication keys of one text and writes the answer. After an error there is no going on.
+    /// Processes the authentication keys of one text, and writes the reply. Any error is final.
     pub fn step(
         &mut self,
         keys: &[(Key, &str)],

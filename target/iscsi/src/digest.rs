@@ -6,23 +6,23 @@ use crate::pdu::{Bhs, DIGEST_LEN, padding};
 /// A digest on the wire.
 pub type DigestBytes = [u8; DIGEST_LEN];
 
-/// A digest that is being computed over bytes that lie in several places.
+/// An incremental digest over non-contiguous bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Crc32c(u32);
 
 impl Crc32c {
-    /// Of nothing yet.
+    /// The digest of no bytes.
     pub const fn new() -> Self {
         Crc32c(0)
     }
 
-    /// Goes on over `bytes`.
+    /// Adds `bytes` to the digest.
     #[inline]
     pub fn update(&mut self, bytes: &[u8]) {
         self.0 = crc32c::crc32c_append(self.0, bytes);
     }
 
-    /// Goes on over the zero padding that this side sends after `data_len` bytes.
+    /// Adds the zero padding that this side sends after `data_len` bytes.
     #[inline]
     pub fn pad(&mut self, data_len: u32) {
         self.update(&[0; 3][..padding(data_len)]);
@@ -50,8 +50,8 @@ pub fn header(bhs: &Bhs, ahs: &[u8]) -> DigestBytes {
     crc.finish()
 }
 
-/// The data digest of a data segment that lies in `parts` and is sent with zero padding. What was *received* is
-/// checked with [`Crc32c`] over the padding that came, whatever it holds.
+/// The data digest of an outgoing data segment made of `parts`, with zero padding. Check a *received* segment with [`Crc32c`]
+/// over the actual padding, whatever it contains.
 pub fn data<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> DigestBytes {
     let mut crc = Crc32c::new();
     let mut len = 0u32;

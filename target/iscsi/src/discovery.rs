@@ -1,4 +1,4 @@
-//! The answer to SendTargets (RFC 7143 appendix C): records of a TargetName and the TargetAddresses that it is at.
+//! The SendTargets response (RFC 7143 appendix C): records of a TargetName and its TargetAddresses.
 
 use crate::address::{AddressError, TargetAddress};
 use crate::name::{IscsiName, NameError};
@@ -7,35 +7,35 @@ use crate::text::{Text, TextWriter};
 /// One target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TargetRecord {
-    /// Its name.
+    /// The target's name.
     pub name: IscsiName,
-    /// Where it is; empty means: at the address that was asked.
+    /// The target's addresses. If empty, the target is at the address that was queried.
     pub addresses: Vec<TargetAddress>,
 }
 
-/// What an answer to SendTargets says.
+/// A parsed SendTargets response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answer {
-    /// Targets that can be reached by what is said of them.
+    /// The targets whose records are usable.
     pub records: Vec<TargetRecord>,
-    /// What makes no sense, and was left out: one odd entry takes none of the others along.
+    /// The invalid entries that were skipped. One invalid entry does not affect the others.
     pub left_out: Vec<LeftOut>,
 }
 
-/// An entry that makes no sense.
+/// An invalid entry in a SendTargets response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LeftOut {
-    /// A name that is none.
+    /// An invalid target name.
     #[error("target {0:?}: {1}")]
     Name(String, NameError),
-    /// An address that is none.
+    /// An invalid address.
     #[error("target {name} at {address:?}: {error}")]
     Address {
-        /// Whose.
+        /// The target that the address belongs to.
         name: IscsiName,
-        /// What came.
+        /// The received text.
         address: String,
-        /// Why it is none.
+        /// Why the address is invalid.
         error: AddressError,
     },
     /// An address before any name.
@@ -55,7 +55,7 @@ pub fn write_record<'a>(
     }
 }
 
-/// Reads all records; other keys are passed over.
+/// Parses all records, ignoring other keys.
 pub fn parse_records(text: &Text) -> Answer {
     let mut answer = Answer::default();
     let mut at = None;
@@ -78,7 +78,7 @@ pub fn parse_records(text: &Text) -> Answer {
                     let (name, address) = (entry.name.clone(), value.to_owned());
                     answer.left_out.push(LeftOut::Address { name, address, error });
                 }
-                // Those of a name that was left out go with it.
+                // The addresses of a skipped name are skipped with it.
                 (None, _) if !answer.left_out.is_empty() => {}
                 (None, _) => answer.left_out.push(LeftOut::NoName(value.to_owned())),
             },
@@ -89,11 +89,11 @@ pub fn parse_records(text: &Text) -> Answer {
     answer
 }
 
-/// A target while its addresses are read.
+/// A target whose addresses are being parsed.
 struct Entry {
     name: IscsiName,
     addresses: Vec<TargetAddress>,
-    /// It has addresses, good or not: it is not meant to be where it was asked for.
+    /// Whether any address was listed, valid or not. If so, the target is not implicitly at the queried address.
     any: bool,
 }
 

@@ -6,7 +6,7 @@ use base::Entropy;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Isid(pub [u8; 6]);
 
-/// Who gave the number.
+/// The naming authority format of an ISID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IsidKind {
     /// An IEEE OUI.
@@ -20,7 +20,7 @@ pub enum IsidKind {
 }
 
 impl Isid {
-    /// One with a random naming part, and `qualifier` to tell the sessions of one initiator apart.
+    /// An ISID of the random type. `qualifier` distinguishes the sessions of one initiator.
     pub fn random(entropy: &mut dyn Entropy, qualifier: u16) -> Isid {
         let mut isid = [0; 6];
         entropy.fill(&mut isid[1..4]);
@@ -29,7 +29,7 @@ impl Isid {
         Isid(isid)
     }
 
-    /// What its type says.
+    /// The format given by the type bits.
     pub const fn kind(self) -> IsidKind {
         match self.0[0] >> 6 {
             0 => IsidKind::Oui,

@@ -16,8 +16,8 @@ pub const REPORT_LUNS_WELL_KNOWN: u64 = 0xc101_0000_0000_0000;
 #[error("LUN field {0:#018x} is not a single-level peripheral or flat address")]
 pub struct LunError(pub u64);
 
-/// The field of logical unit `number`: peripheral below 256, flat below 16384, extended flat (SAM-5 4.7.7.5.5)
-/// below 2^24; none above.
+/// Encodes a logical unit number: peripheral addressing below 256, flat below 16384, and extended flat (SAM-5 4.7.7.5.5) below
+/// 2^24. Returns `None` for larger numbers.
 pub const fn encode(number: u32) -> Option<u64> {
     let n = number as u64;
     if number < PERIPHERAL_LIMIT {
@@ -31,8 +31,8 @@ pub const fn encode(number: u32) -> Option<u64> {
     }
 }
 
-/// The logical unit number in `field`. Any of the forms is taken for any number that it can hold; a bus other than
-/// 0, several levels and well-known units are refused.
+/// Decodes the logical unit number in `field`. Each form is accepted for any number that it can hold. A bus other than 0,
+/// multi-level addresses and well-known LUNs are refused.
 pub const fn decode(field: u64) -> Result<u32, LunError> {
     let first = (field >> 48) as u16;
     let rest = field & 0x0000_ffff_ffff_ffff;
@@ -45,7 +45,7 @@ pub const fn decode(field: u64) -> Result<u32, LunError> {
     }
 }
 
-/// Whether two fields name one unit: its number can be written in several ways.
+/// Whether two fields name the same LUN. A number can be encoded in several ways.
 #[inline]
 pub fn same(one: u64, other: u64) -> bool {
     one == other || matches!((decode(one), decode(other)), (Ok(one), Ok(other)) if one == other)

@@ -1,4 +1,4 @@
-//! iSCSI names (RFC 7143 4.2.7): kept, shown and sent as they were given, and the same name in any letter case.
+//! iSCSI names (RFC 7143 4.2.7). They are stored, shown and sent as given, but compared case-insensitively.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -6,11 +6,11 @@ use std::hash::{Hash, Hasher};
 
 use base::text::{folded, is_unseen, same_name};
 
-/// The longest name, bytes (RFC 7143 4.2.7.1).
+/// Maximum length of a name, in bytes (RFC 7143 4.2.7.1).
 pub const NAME_BYTES_MAX: usize = 223;
 
-/// A name as it was given. Two that differ in the case of letters alone are equal (RFC 3722 3.1): initiators of VMware and
-/// Microsoft, and targets of Synology, have capital letters, and peers write them in either way.
+/// An iSCSI name, as given. Names that differ only in case are equal (RFC 3722 3.1). The names of VMware and Microsoft initiators
+/// and of Synology targets contain capitals, and peers send them in either case.
 #[derive(Clone)]
 pub struct IscsiName(Box<str>);
 
@@ -20,17 +20,17 @@ pub enum NameError {
     /// Empty, or too long.
     #[error("an iSCSI name has 1 to {NAME_BYTES_MAX} bytes, this has {0}")]
     Length(usize),
-    /// A character that would not show itself.
+    /// The name contains an invisible character.
     #[error("{0:?} must not be in an iSCSI name (RFC 3722)")]
     Character(char),
 }
 
 impl IscsiName {
-    /// Checks `name`.
+    /// Validates `name`.
     ///
-    /// RFC 3720 wants `iqn.` with a date, `eui.` or `naa.`, and hardly any punctuation. Names in use have blanks and
-    /// parentheses (a virtual machine's title), no date (AIX), or no form at all, and no peer asks more of them than to be the
-    /// same each time. Only what could forge a line of a log or a listing is refused.
+    /// RFC 3720 requires `iqn.` with a date, `eui.` or `naa.`, and allows little punctuation. Real names contain spaces and
+    /// parentheses (a virtual machine's title), lack the date (AIX), or follow no format at all, and peers only need them to be
+    /// stable. So the only characters refused are those that could forge a line in a log or a listing.
     pub fn parse(name: &str) -> Result<IscsiName, NameError> {
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
             return Err(NameError::Length(name.len()));
@@ -41,7 +41,7 @@ impl IscsiName {
         }
     }
 
-    /// As it was given.
+    /// The name as it was given.
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -1,4 +1,4 @@
-//! Text keys and what they are about (RFC 7143 13): the table of keys, what one side wants, and what was agreed.
+//! Text keys (RFC 7143 13): the table of keys, one side's settings, and the negotiated parameters.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,22 +7,22 @@ use base::limits::{CONNECTIONS_PER_SESSION_MAX, RECV_DATA_SEGMENT_MAX};
 
 use crate::text::value;
 
-/// How a key's value comes about (RFC 7143 6.2).
+/// How a key's value is determined (RFC 7143 6.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// One side says it and the other does not answer.
+    /// One side declares the value, and the other does not answer.
     Declared,
-    /// Yes where both say Yes.
+    /// Yes if both sides say Yes.
     And,
-    /// Yes where either says Yes.
+    /// Yes if either side says Yes.
     Or,
-    /// The smaller number of two in this range.
+    /// The smaller of the two numbers, which must be in this range.
     Min(u32, u32),
-    /// The larger number of two in this range.
+    /// The larger of the two numbers, which must be in this range.
     Max(u32, u32),
-    /// The first of the proposer's list that the responder takes.
+    /// The first element of the proposer's list that the responder accepts.
     List,
-    /// A marker key of RFC 3720, which RFC 7143 13.25 made obsolete: answered, never agreed.
+    /// A marker key of RFC 3720, made obsolete by RFC 7143 13.25. It is answered, but never agreed.
     Obsolete,
     /// Belongs to authentication (RFC 7143 12).
     Security,
@@ -53,7 +53,7 @@ pub enum Use {
 
 macro_rules! keys {
     ($($variant:ident $name:literal $rule:expr, $usage:ident;)*) => {
-        /// A key that RFC 7143 gives, or that is Plinth's own.
+        /// A key defined by RFC 7143 or by Plinth.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[repr(u8)]
         #[allow(missing_docs)]
@@ -63,22 +63,22 @@ macro_rules! keys {
             /// Every key.
             pub const ALL: &'static [Key] = &[$(Key::$variant,)*];
 
-            /// Its name on the wire.
+            /// The key's name on the wire.
             pub const fn name(self) -> &'static str {
                 match self { $(Key::$variant => $name,)* }
             }
 
-            /// The key of that name.
+            /// Looks up a key by name.
             pub fn parse(name: &str) -> Option<Key> {
                 match name { $($name => Some(Key::$variant),)* _ => None }
             }
 
-            /// How its value comes about.
+            /// How the key's value is determined.
             pub const fn rule(self) -> Rule {
                 match self { $(Key::$variant => $rule,)* }
             }
 
-            /// Who may send it, and when.
+            /// Who may send the key, and when.
             pub const fn usage(self) -> Use {
                 match self { $(Key::$variant => Use::$usage,)* }
             }
@@ -129,7 +129,7 @@ keys! {
 }
 
 impl Key {
-    /// Whether it means nothing in a discovery session ("Irrelevant when: SessionType=Discovery").
+    /// Whether the key is irrelevant in a discovery session ("Irrelevant when: SessionType=Discovery").
     pub const fn is_irrelevant_in_discovery(self) -> bool {
         matches!(
             self,
@@ -147,10 +147,10 @@ impl Key {
     }
 }
 
-/// What runs in a session (RFC 7143 13.21).
+/// The type of a session (RFC 7143 13.21).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SessionType {
-    /// SCSI.
+    /// A session for SCSI commands.
     #[default]
     Normal,
     /// SendTargets only.
@@ -167,22 +167,22 @@ pub enum DigestKind {
     Crc32c,
 }
 
-/// How the end of tasks is reported (RFC 7143 13.23).
+/// How task completion is reported (RFC 7143 13.23).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum TaskReporting {
     /// As in RFC 3720.
     #[default]
     Rfc3720,
-    /// Responses wait for each other (RFC 7143 4.2.2.3.3).
+    /// Responses are ordered by response fences (RFC 7143 4.2.2.3.3).
     ResponseFence,
-    /// Tasks of other initiators are ended at once (RFC 7143 4.2.3.4).
+    /// Other initiators' tasks are terminated immediately (RFC 7143 4.2.3.4).
     FastAbort,
 }
 
 macro_rules! list_element {
     ($name:ident { $($variant:ident = $text:literal,)* }) => {
         impl $name {
-            /// Its name on the wire.
+            /// The value's name on the wire.
             pub const fn name(self) -> &'static str {
                 match self { $($name::$variant => $text,)* }
             }
@@ -207,12 +207,12 @@ macro_rules! list_element {
 list_element! { DigestKind { None = "None", Crc32c = "CRC32C", } }
 list_element! { TaskReporting { Rfc3720 = "RFC3720", ResponseFence = "ResponseFence", FastAbort = "FastAbort", } }
 
-/// Elements of a list, comma-separated.
+/// Joins elements into a comma-separated list.
 pub(crate) fn join<T: fmt::Display>(elements: &[T]) -> String {
     elements.iter().map(T::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// Parameters of a session. [`Default`] is what holds where nothing was negotiated (RFC 7143 13).
+/// The parameters of a session. [`Default`] gives the values that apply without negotiation (RFC 7143 13).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionParams {
     /// MaxConnections.
@@ -264,7 +264,7 @@ impl Default for SessionParams {
 }
 
 impl SessionParams {
-    /// The number behind `key` (1 for Yes), if it is one of these parameters and not a list.
+    /// The value of `key` as a number (1 for Yes), if it is a session parameter and not a list.
     pub fn get(&self, key: Key) -> Option<u32> {
         Some(match key {
             Key::MaxConnections => self.max_connections.into(),
@@ -283,7 +283,7 @@ impl SessionParams {
         })
     }
 
-    /// Sets what [`SessionParams::get`] reads; `v` is within the key's range.
+    /// Sets the value that [`SessionParams::get`] reads. `v` must be within the key's range.
     pub(crate) fn set(&mut self, key: Key, v: u32) {
         match key {
             Key::MaxConnections => self.max_connections = v as u16,
@@ -303,16 +303,16 @@ impl SessionParams {
     }
 }
 
-/// Parameters of a connection. [`Default`] is what holds where nothing was negotiated.
+/// The parameters of a connection. [`Default`] gives the values that apply without negotiation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectionParams {
     /// HeaderDigest.
     pub header_digest: DigestKind,
     /// DataDigest.
     pub data_digest: DigestKind,
-    /// The data segment that this side takes, bytes.
+    /// The largest data segment that this side accepts, in bytes.
     pub max_recv_len: u32,
-    /// The data segment that the peer takes, bytes.
+    /// The largest data segment that the peer accepts, in bytes.
     pub max_send_len: u32,
 }
 
@@ -327,20 +327,20 @@ impl Default for ConnectionParams {
     }
 }
 
-/// MaxRecvDataSegmentLength of a side that declared none (RFC 7143 13.12). It holds during the login too.
+/// The default MaxRecvDataSegmentLength (RFC 7143 13.12). It also applies during the login.
 pub const RECV_LEN_DEFAULT: u32 = 8192;
 
-/// What one side wants: the value of each key that goes into the negotiation, and the lists that it takes.
+/// One side's settings: the value that it brings to the negotiation of each key, and the list values that it accepts.
 ///
-/// [`Default`] is what a target starts with: wider than RFC 7143's defaults, so that the initiator's wish decides.
-/// Every value of RFC 7143 can be set, as tgt's configurations do; what goes into a negotiation is at most
-/// [`CONNECTIONS_PER_SESSION_MAX`] connections and [`RECV_DATA_SEGMENT_MAX`] bytes a data segment, and a
-/// FirstBurstLength not above MaxBurstLength (see [`Settings::wanted`], [`Settings::recv_len`]).
+/// [`Default`] gives a target's initial settings. They are more permissive than RFC 7143's defaults, so that the initiator's
+/// proposal decides. Any value that RFC 7143 allows can be set, as in tgt's configurations. The negotiation caps them at
+/// [`CONNECTIONS_PER_SESSION_MAX`] connections and [`RECV_DATA_SEGMENT_MAX`] bytes per data segment, and caps FirstBurstLength at
+/// MaxBurstLength (see [`Settings::wanted`] and [`Settings::recv_len`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// Numbers and booleans.
     pub session: SessionParams,
-    /// HeaderDigest, what is taken; in order of preference where this side proposes.
+    /// The accepted HeaderDigest values, in order of preference when this side proposes.
     pub header_digest: Vec<DigestKind>,
     /// DataDigest, likewise.
     pub data_digest: Vec<DigestKind>,
@@ -369,7 +369,7 @@ impl Default for Settings {
     }
 }
 
-/// Why a setting cannot be made.
+/// Why a setting was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingError {
     /// No such setting.
@@ -380,9 +380,9 @@ pub enum SettingError {
     Value {
         /// The key.
         key: &'static str,
-        /// What was given.
+        /// The given value.
         value: String,
-        /// What would be right.
+        /// What was expected.
         expected: String,
     },
 }
@@ -394,7 +394,7 @@ impl Settings {
         Key::ALL.iter().copied().filter(move |&key| some.get(key).is_some())
     }
 
-    /// The number of `key` that goes into a negotiation.
+    /// The value of `key` that is used in a negotiation, after capping.
     pub fn wanted(&self, key: Key) -> Option<u32> {
         let n = self.session.get(key)?;
         Some(match key {
@@ -404,7 +404,7 @@ impl Settings {
         })
     }
 
-    /// The MaxRecvDataSegmentLength that is declared, bytes.
+    /// The MaxRecvDataSegmentLength to declare, in bytes.
     pub fn recv_len(&self) -> u32 {
         self.max_recv_len.clamp(LEN_MIN, RECV_DATA_SEGMENT_MAX)
     }
@@ -437,7 +437,7 @@ impl Settings {
         Ok(())
     }
 
-    /// The setting of `key` as text, as [`Settings::set`] takes it.
+    /// The setting of `key` as text, in the form that [`Settings::set`] accepts.
     pub fn get(&self, key: Key) -> Option<String> {
         Some(match (key, key.rule()) {
             (Key::HeaderDigest, _) => join(&self.header_digest),
@@ -461,7 +461,7 @@ fn ranged(text: &str, low: u32, high: u32) -> Result<u32, String> {
     }
 }
 
-/// A list whose elements are all known and differ.
+/// Parses a list whose elements must all be known and distinct.
 fn elements<T: FromStr + PartialEq>(text: &str) -> Option<Vec<T>> {
     let mut out = Vec::new();
     for element in value::list(text)? {

@@ -1,8 +1,8 @@
-//! The store of a daemon whose disk may hang: a change waits for it a while, and not for ever.
+//! Wraps the configuration store so that a change waits only a bounded time for a disk that may hang.
 //!
-//! Each write has the store to itself, on a thread of its own. One that takes too long is given up: its change is refused. Once the
-//! disk answers again, what holds is written in its place, and only then the store comes back. Changes are refused at once until
-//! then.
+//! Each write has exclusive use of the store, on a separate thread. If a write times out, its change is refused. When the disk
+//! responds again, the configuration that is actually in effect is written over it, and only then does the store become
+//! available. Until then, changes are refused immediately.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,16 +16,16 @@ use target_control::{Change, Control, SavedState};
 /// How long a change waits for the disk.
 pub(super) const DISK_WAIT: Duration = Duration::from_secs(10);
 
-/// What is done with the store.
+/// An operation on the store.
 pub(super) type Write = Box<dyn FnOnce(&mut Store) -> Result<(), PersistError> + Send>;
 type Written = (Store, Result<(), PersistError>);
 
 struct StoreWrite {
     store: Store,
     write: Write,
-    /// Somebody waits at its other end, or has given up.
+    /// Receives the result, unless the requester has timed out.
     told: SyncSender<Written>,
-    /// What to write where nobody waits any more.
+    /// Supplies the state to write instead, if the requester has timed out.
     instead: Receiver<SavedState>,
     home: Sender<Store>,
 }
@@ -36,14 +36,14 @@ enum Place {
     Away(Receiver<Store>),
 }
 
-/// See the module.
+/// The configuration store and the thread that writes it.
 #[derive(Debug)]
 pub(super) struct Keeper {
     path: PathBuf,
     wait: Duration,
     place: Place,
     jobs: Sender<StoreWrite>,
-    /// Of a write that was given up.
+    /// The channel for the replacement state of a write that timed out.
     instead: Option<Sender<SavedState>>,
 }
 
@@ -56,20 +56,20 @@ impl Keeper {
         Ok(Keeper { path, wait, place: Place::Here(Box::new(store)), jobs, instead: None })
     }
 
-    /// Makes `change` durable, or fails. After a failure [`Keeper::holds`] is due.
+    /// Makes `change` durable, or fails. After a failure, the caller must call [`Keeper::holds`].
     pub fn keep(&mut self, change: &Change<'_>) -> Result<(), PersistError> {
         self.write(|store| Some(store.plan(change)))
     }
 
-    /// Puts everything into the state file.
+    /// Compacts the change log into the state file.
     pub fn gather(&mut self, control: &Control) -> Result<(), PersistError> {
         self.write(|store| store.gathers(control))
     }
 
-    /// The change that failed was taken back: this is what holds.
+    /// Supplies the state that is in effect after a failed change was rolled back.
     pub fn holds(&mut self, control: &Control) {
         if let Some(instead) = self.instead.take() {
-            // Its thread waits for it, or has ended, and then nothing is written any more.
+            // The thread is waiting for this, or it has exited and writes nothing more.
             let _ = instead.send(control.saved_for_next_start());
         }
     }
@@ -88,7 +88,7 @@ impl Keeper {
         let Some(write) = plan(store) else { return Ok(()) };
         let (home, away) = channel();
         let Place::Here(store) = std::mem::replace(&mut self.place, Place::Away(away)) else { return Ok(()) };
-        // Without room: what is not taken in time is known to the thread as not taken.
+        // A rendezvous channel, so that the thread knows if the result was not received in time.
         let (told, answer) = sync_channel(0);
         let (instead, held) = channel();
         let job = StoreWrite { store: *store, write, told, instead: held, home };
@@ -118,7 +118,7 @@ fn serve(jobs: &Receiver<StoreWrite>) {
         {
             tracing::error!("{e}; it may have a change that was refused, until the next one");
         }
-        // The daemon may be about to end.
+        // The daemon may be exiting.
         let _ = home.send(store);
     }
 }

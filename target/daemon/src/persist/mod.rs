@@ -1,7 +1,7 @@
-//! `tgtd --persist`: what was configured survives the daemon.
+//! `tgtd --persist`: the configuration survives a restart of the daemon.
 //!
-//! A change is on the disk before it takes effect, and where it cannot be written it does not happen ([`store`]). A file that
-//! cannot be read is an error, and the daemon neither starts with it nor writes over it.
+//! A change is on disk before it takes effect, and is refused if it cannot be written ([`store`]). An unreadable file is an
+//! error: the daemon does not start, and does not overwrite the file.
 
 mod instance;
 mod keeper;
@@ -27,20 +27,20 @@ const STATE_DIR: &str = "/var/lib/plinth";
 const ID_BYTES: usize = 16;
 const AS_IT_WAS: &str = "The file was left as it is: repair it, or move it away to start without it";
 
-/// What went wrong with a state file.
+/// An error with a state file.
 #[derive(Debug, thiserror::Error)]
 pub enum PersistError {
-    /// It could not be read or written.
+    /// The file could not be read or written.
     #[error("{}: cannot {what}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
         /// Why it failed.
         source: io::Error,
     },
-    /// Its bytes make no sense. It was left as it is.
+    /// The file is corrupt. It was left unchanged.
     #[error("{}: {damage}. {AS_IT_WAS}", path.display())]
     Damaged {
         /// The file.
@@ -48,7 +48,7 @@ pub enum PersistError {
         /// What is wrong.
         damage: Damage,
     },
-    /// What it says cannot be. It was left as it is.
+    /// The file's contents are invalid. It was left unchanged.
     #[error("{}: {source}. {AS_IT_WAS}", path.display())]
     Content {
         /// The file.
@@ -56,7 +56,7 @@ pub enum PersistError {
         /// What is wrong.
         source: RestoreError,
     },
-    /// A portal of the command line could not be opened.
+    /// A portal given on the command line could not be opened.
     #[error("portal: {0}")]
     Portal(Refusal),
 }
@@ -70,7 +70,7 @@ impl From<StateError> for PersistError {
     }
 }
 
-/// The control state together with what keeps it: what a daemon's control thread owns.
+/// The control state and its store, owned by the daemon's control thread.
 #[derive(Debug)]
 pub struct Manager {
     control: Control,
@@ -78,8 +78,8 @@ pub struct Manager {
 }
 
 impl Manager {
-    /// Starts: restores what `store` has, then opens the portals of tgtd's `--iscsi` option (`portal=...`; an empty text
-    /// and nothing restored: the iSCSI port everywhere). The texts that come back are for the log.
+    /// Restores the state from `store`, and opens the portals of tgtd's `--iscsi` option (`portal=...`). If the option is empty
+    /// and no portal was restored, opens the iSCSI port on all addresses. Also returns warnings to log.
     pub fn start(
         instance: [u8; ID_BYTES],
         mut store: Option<Store>,
@@ -102,7 +102,8 @@ impl Manager {
         Ok((Manager { control, keeper }, warnings))
     }
 
-    /// Carries out one request, and keeps what it leads to before that takes effect. True: the daemon ends after the answer.
+    /// Applies one request, persisting its change before it takes effect. The flag is true if the daemon must exit after
+    /// replying.
     pub fn apply(&mut self, request: &Request, backend: &mut dyn Backend) -> (Response, bool) {
         let keeper = &mut self.keeper;
         let outcome = self.control.apply_and_keep(request, backend, &mut |change| {
@@ -113,7 +114,7 @@ impl Manager {
         (outcome.response, outcome.shutdown)
     }
 
-    /// Does something with a target that is a service, of which nothing is kept.
+    /// Applies an operation to a target that is a cluster service. Nothing is persisted.
     pub fn serve(&mut self, name: &str, what: &Serve, backend: &mut dyn Backend) -> Result<(), Refusal> {
         self.control.serve(name, what, backend)
     }
@@ -123,7 +124,7 @@ impl Manager {
         &self.control
     }
 
-    /// The daemon ends: its file becomes one that a person can read and change.
+    /// Compacts the state at shutdown, so that a person can read and edit the file.
     pub fn finish(&mut self) {
         if let Some(Err(e)) = self.keeper.as_mut().map(|keeper| keeper.gather(&self.control)) {
             tracing::warn!("{e}; what was configured is kept all the same");
@@ -131,7 +132,7 @@ impl Manager {
     }
 }
 
-/// Above every revision of an earlier daemon, as long as that changed less than a million times a second.
+/// Higher than every revision of an earlier daemon, provided that it made fewer than a million changes per second.
 fn first_revision() -> u64 {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |t| t.as_secs());
     seconds << 20
@@ -156,7 +157,7 @@ mod tests {
         Ok((m, w, backend))
     }
 
-    /// As a person does it: without the last line, which proves what stands above it.
+    /// Edits the file as a person would, removing the checksum on the last line.
     fn edit(path: &Path, from: &str, to: &str) {
         let text = fs::read_to_string(path).unwrap();
         let (text, _) = text.split_once("\ncrc32c ").unwrap();
@@ -248,7 +249,7 @@ mod tests {
             assert_eq!(after, before, "{r:?}");
         }
         assert_eq!(b.portals.len(), 1);
-        // What changes nothing needs no space.
+        // A request that changes nothing needs no disk space.
         assert!(m.apply(&request(Mode::System, Op::Update, -1, "debug=on"), &mut b).0.is_ok());
     }
 
@@ -277,7 +278,7 @@ mod tests {
         m.apply(&system("ready"), &mut b).0.unwrap();
         let ready: Vec<_> = m.control().saved().targets.iter().map(|t| t.ready).collect();
         assert_eq!(ready, [true, false]);
-        // Where the system goes on, what was switched off stays off.
+        // If the system comes back online, targets that were taken offline stay offline.
         for r in [system("offline"), offline(1), system("ready")] {
             m.apply(&r, &mut b).0.unwrap();
         }

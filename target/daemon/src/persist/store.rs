@@ -1,4 +1,4 @@
-//! The files of one daemon's configuration.
+//! The files that store one daemon's configuration.
 //!
 //! ```text
 //! tgtd.0.json       everything, at some moment            tgtd.0.changes   crc32c 5b9a1c0e     the state that they follow
@@ -6,9 +6,10 @@
 //!                                                                          crc32c 04fe1d22     what proves it
 //! ```
 //!
-//! A change is added to the second file and synced: that costs what the change costs. When the changes outgrow the state,
-//! and when the daemon ends, everything is written anew, and they begin again. After a crash there is a whole state and whole
-//! changes; at most the last one, which nobody was told of, is cut off. The files have secrets in them; their mode is 0600.
+//! Each change is appended to the change log (the second file) and synced, so its cost is proportional to its size. When the log
+//! outgrows the state, and when the daemon exits, the whole state is rewritten and the log starts again. After a crash, the state
+//! and the logged changes are intact, except that the last change, which was never acknowledged, may be truncated. The files
+//! contain secrets, so their mode is 0600.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
@@ -23,23 +24,23 @@ use super::{PersistError, STATE_DIR};
 use target_control::{Change, Control, Delta, SavedState};
 
 const MODE: u32 = 0o600;
-/// Bytes of a file at most.
+/// Maximum size of a file.
 const BYTES_MAX: u64 = 256 << 20;
-/// Changes may take so many bytes, however small the state is.
+/// The size to which the change log may grow, however small the state is.
 const CHANGES_BYTES_FREE: u64 = 64 << 10;
 
-/// See the module.
+/// A daemon's state file and change log.
 #[derive(Debug)]
 pub struct Store {
     path: PathBuf,
     changes_path: PathBuf,
-    /// What the changes follow: the state file's checksum and bytes. None: it has to be written first.
+    /// The checksum and size of the state file that the log builds on. `None` if the state file must be written first.
     base: Option<(String, u64)>,
     changes: Option<Changes>,
 }
 
 impl Store {
-    /// The state file at `path`. It need not exist yet; its directory is made.
+    /// Creates a store with its state file at `path`. The file need not exist yet, and its directory is created.
     pub fn new(path: impl Into<PathBuf>) -> Result<Self, PersistError> {
         let path = path.into();
         if let Some(dir) = path.parent() {
@@ -50,7 +51,7 @@ impl Store {
         Ok(Store { path, changes_path, base: None, changes: None })
     }
 
-    /// Where the state of a daemon lies unless it is told otherwise.
+    /// The default path of a daemon's state file.
     pub fn default_path(root: &Root, control_port: i16) -> PathBuf {
         root.join(STATE_DIR).join(format!("tgtd.{control_port}.json"))
     }
@@ -60,7 +61,7 @@ impl Store {
         &self.path
     }
 
-    /// What was kept last; None where nothing ever was. The texts are for the log.
+    /// Loads the last persisted state, or `None` if there is none. Appends messages for the log to `warnings`.
     pub fn load(&mut self, warnings: &mut Vec<String>) -> Result<Option<SavedState>, PersistError> {
         let Some(bytes) = read(&self.path)? else { return Ok(None) };
         let damaged = |damage| PersistError::Damaged { path: self.path.clone(), damage };
@@ -84,18 +85,18 @@ impl Store {
                 }
             }
         }
-        // An earlier release must not take a state for the last one that changes follow.
+        // Never log changes on top of a file in an older format: an earlier release would take that file for the latest state.
         let is_ours = bytes.starts_with(format!("{{\"version\":{},", SavedState::VERSION).as_bytes());
         self.base = is_ours.then_some((base, bytes.len() as u64));
         Ok(Some(state))
     }
 
-    /// Brings `state` through all changes that are whole; gives their bytes.
+    /// Applies all complete changes to `state`, and returns their total size.
     fn replay(&self, records: &[u8], state: &mut SavedState) -> Result<usize, PersistError> {
         let mut at = 0;
         while let Some(rest) = records.get(at..).filter(|r| !r.is_empty()) {
             let mut ends = rest.iter().enumerate().filter(|(_, b)| **b == b'\n').map(|(end, _)| end + 1);
-            // A change, and the line that proves it.
+            // A record is two lines: the change and its checksum.
             let record = ends.nth(1).and_then(|end| rest.get(..end));
             let change = match record {
                 Some(record) => state::from_bytes::<Delta>(record),
@@ -113,27 +114,27 @@ impl Store {
         Ok(at)
     }
 
-    /// What makes `change` durable, or leaves the files as they are.
+    /// Prepares the write that makes `change` durable. If the write fails, it leaves the files unchanged.
     pub(super) fn plan(&self, change: &Change<'_>) -> Write {
         let used = self.changes.as_ref().map_or(0, |changes| changes.bytes);
         let room = self.base.as_ref().map(|(_, bytes)| CHANGES_BYTES_FREE.max(*bytes));
         let (delta, all) = (change.delta(), room.is_none_or(|room| used > room).then(|| change.state()));
         Box::new(move |store: &mut Store| match (all, room) {
             (Some(state), None) => store.write(&state),
-            // Where there is no space for all of it, there may be some for the change.
+            // If there is no space for the whole state, there may still be space for the change.
             (Some(state), Some(_)) => store.write(&state).or_else(|_| store.add(&delta)),
             (None, _) => store.add(&delta),
         })
     }
 
-    /// What puts everything into the state file, where that has not everything.
+    /// Prepares the write that compacts the log into the state file. `None` if there is no log.
     pub(super) fn gathers(&self, control: &Control) -> Option<Write> {
         self.changes.as_ref()?;
         let state = control.saved_for_next_start();
         Some(Box::new(move |store: &mut Store| store.write(&state)))
     }
 
-    /// Writes all of `state`, whatever is there.
+    /// Writes the whole `state`, regardless of what the files contain.
     pub(super) fn replace(&mut self, state: &SavedState) -> Result<(), PersistError> {
         (self.base, self.changes) = (None, None);
         self.write(state)
@@ -147,7 +148,7 @@ impl Store {
         let bytes = bytes.map_err(|e| refused(&self.path, "write it", e))?;
         self.base = Some((checksum(&bytes), bytes.len() as u64));
         self.changes = None;
-        // They follow another state now, and would not be taken.
+        // The log belongs to the previous state, and would be ignored.
         match fs::remove_file(&self.changes_path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!("{}: {e}", self.changes_path.display());
@@ -172,11 +173,11 @@ impl Store {
     }
 }
 
-/// The file with changes.
+/// The change log.
 #[derive(Debug)]
 struct Changes {
     file: File,
-    /// So many bytes of it are whole.
+    /// The length of the complete records.
     bytes: u64,
 }
 
@@ -192,7 +193,7 @@ impl Changes {
     }
 
     fn add(&mut self, record: &[u8]) -> io::Result<()> {
-        // What an earlier attempt left goes first: a change must not follow half of another one.
+        // Truncate what a failed attempt left behind, so that a change never follows a partial one.
         self.file.set_len(self.bytes)?;
         let written = self.file.write_all_at(record, self.bytes).and_then(|()| self.file.sync_data());
         if let Err(e) = written {
@@ -208,7 +209,7 @@ pub(super) fn refused(path: &Path, what: &'static str, source: io::Error) -> Per
     PersistError::Io { path: path.to_owned(), what, source }
 }
 
-/// None: there is no such file.
+/// Reads a file. `None` if it does not exist.
 fn read(path: &Path) -> Result<Option<Vec<u8>>, PersistError> {
     let mut bytes = Vec::new();
     match File::open(path).and_then(|file| file.take(BYTES_MAX).read_to_end(&mut bytes)) {
@@ -254,7 +255,7 @@ mod tests {
             self.dir.path().join("tgtd.0.changes")
         }
 
-        /// What a new daemon finds, and what it has to say.
+        /// The state that a new daemon would load, and its warnings.
         fn found(&self) -> Result<(Option<SavedState>, Vec<String>), PersistError> {
             let mut warnings = Vec::new();
             let state = Store::new(self.dir.path().join("tgtd.0.json"))?.load(&mut warnings)?;
@@ -299,7 +300,7 @@ mod tests {
             fs::write(rig.changes(), &whole[..cut]).unwrap();
             assert_eq!(names(rig.found()), (2, 1), "cut at {cut}");
         }
-        // The next change takes its place.
+        // The next change replaces the truncated one.
         let mut store = Store::new(rig.store.path()).unwrap();
         store.load(&mut Vec::new()).unwrap();
         rig.store = store;
@@ -310,7 +311,7 @@ mod tests {
         damaged[first + 20] ^= 1;
         fs::write(rig.changes(), &damaged).unwrap();
         assert!(rig.found().unwrap_err().to_string().contains("tgtd.0.changes: its checksum is wrong"));
-        // Changes of another state are none of this one.
+        // A log that belongs to another state is ignored.
         fs::write(rig.changes(), [b"x", &whole[..]].concat()).unwrap();
         assert_eq!(names(rig.found()), (1, 1));
     }

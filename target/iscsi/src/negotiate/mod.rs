@@ -6,15 +6,15 @@
 //!     └───────────────────────── this side proposes ─────────────────────────────────────────────┘
 //! ```
 //!
-//! The session machine feeds each complete text to [`Negotiator::receive`], which answers into a [`TextWriter`] and
-//! hands authentication keys and SendTargets back, and calls [`Negotiator::offer`] when this side speaks in the operational
-//! stage. A target must not let the login end before [`Negotiator::is_settled`].
+//! The session state machine passes each complete text to [`Negotiator::receive`], which writes its answers to a [`TextWriter`]
+//! and returns the authentication keys and SendTargets. It calls [`Negotiator::offer`] when this side sends in the operational
+//! stage. A target must not complete the login until [`Negotiator::is_settled`] is true.
 //!
 //! Invariants:
-//! * A key is negotiated once in a login; a second time is an error (RFC 7143 6.3).
-//! * An inadmissible proposal is answered `Reject` and the value stays; an inadmissible declaration or answer, or a key
-//!   from the wrong side or in the wrong stage, is an error that ends the login.
-//! * FirstBurstLength is not above MaxBurstLength in what was agreed, whatever order they came in.
+//! * A key is negotiated only once per login. A second time is an error (RFC 7143 6.3).
+//! * An inadmissible proposal is answered with `Reject`, and the value is unchanged. An inadmissible declaration or answer, or a
+//!   key from the wrong side or in the wrong stage, is an error that ends the login.
+//! * The agreed FirstBurstLength never exceeds MaxBurstLength, whichever order they arrive in.
 
 mod rules;
 #[cfg(test)]
@@ -52,42 +52,42 @@ enum State {
     Done,
 }
 
-/// What ends a login (and a text exchange: there it is a protocol error).
+/// An error that ends a login. In a text exchange, it is a protocol error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NegotiationError {
-    /// RFC 7143 6.3: a key a second time.
+    /// A key was sent a second time (RFC 7143 6.3).
     #[error("{} was negotiated before", .0.name())]
     Repeated(Key),
-    /// A key of the other side.
+    /// The peer sent a key that its role must not send.
     #[error("{} is not for this side to send", .0.name())]
     WrongSide(Key),
-    /// A key out of its stage.
+    /// A key was sent in the wrong stage.
     #[error("{} does not belong into the {stage:?} stage", key.name())]
     WrongStage {
         /// The key.
         key: Key,
-        /// Where it came.
+        /// The stage in which the key arrived.
         stage: LoginStage,
     },
-    /// A declaration that is not admissible.
+    /// An inadmissible declaration.
     #[error("{}={value}: {expected}", key.name())]
     BadDeclaration {
         /// The key.
         key: Key,
-        /// What came.
+        /// The received value.
         value: String,
-        /// What would be right.
+        /// What was expected.
         expected: &'static str,
     },
-    /// A name that is none.
+    /// An invalid iSCSI name.
     #[error("{}: {error}", key.name())]
     BadName {
         /// The key.
         key: Key,
-        /// Why.
+        /// Why the name is invalid.
         error: NameError,
     },
-    /// A session type that RFC 7143 13.21 does not have.
+    /// A session type that RFC 7143 13.21 does not define.
     #[error("SessionType={0}: Normal or Discovery is right")]
     BadSessionType(String),
     /// An answer that does not follow from the proposal.
@@ -95,7 +95,7 @@ pub enum NegotiationError {
     BadAnswer {
         /// The key.
         key: Key,
-        /// What came.
+        /// The received value.
         value: String,
         /// What this side had proposed.
         proposed: String,
@@ -105,10 +105,10 @@ pub enum NegotiationError {
     Unasked {
         /// The key.
         key: Key,
-        /// What came.
+        /// The received value.
         value: &'static str,
     },
-    /// RFC 7143 13.14.
+    /// FirstBurstLength exceeds MaxBurstLength (RFC 7143 13.14).
     #[error("FirstBurstLength was agreed at {first}, above the MaxBurstLength of {max} that came later")]
     BurstLengths {
         /// FirstBurstLength.
@@ -116,20 +116,20 @@ pub enum NegotiationError {
         /// MaxBurstLength.
         max: u32,
     },
-    /// Nothing that both take.
+    /// The two sides have no value in common.
     #[error("{}: the peer takes {theirs}, this side {ours}", key.name())]
     NoCommonValue {
         /// The key.
         key: Key,
-        /// The peer's wish.
+        /// The values that the peer accepts.
         theirs: String,
-        /// This side's.
+        /// The values that this side accepts.
         ours: String,
     },
 }
 
 impl NegotiationError {
-    /// The status of the Login Response that it ends a login with (RFC 7143 11.13.5).
+    /// The Login Response status for this error (RFC 7143 11.13.5).
     pub const fn login_status(&self) -> LoginStatus {
         match self {
             NegotiationError::BadSessionType(_) => LoginStatus::SessionTypeNotSupported,
@@ -145,7 +145,7 @@ pub struct Declared {
     pub initiator_name: Option<IscsiName>,
     /// InitiatorAlias.
     pub initiator_alias: Option<String>,
-    /// TargetName, as it came: it is for the directory of targets to find one by it, or none.
+    /// TargetName, as received. The target directory decides whether it names a target.
     pub target_name: Option<String>,
     /// TargetAlias.
     pub target_alias: Option<String>,
@@ -153,16 +153,16 @@ pub struct Declared {
     pub target_address: Option<String>,
     /// TargetPortalGroupTag.
     pub target_portal_group_tag: Option<u16>,
-    /// SessionType; Normal where none was declared.
+    /// SessionType. If none was declared, the session is Normal.
     pub session_type: Option<SessionType>,
-    /// Which life of which cluster node it is.
+    /// The cluster node and incarnation that the initiator belongs to.
     pub life: Option<Life>,
 }
 
-/// What a text held that the negotiation does not consume itself.
+/// The keys of a text that the negotiation leaves to the caller.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Received<'t> {
-    /// Keys of authentication, in order.
+    /// The authentication keys, in order.
     pub security: SmallVec<[(Key, &'t str); 4]>,
     /// SendTargets: `All`, a target's name, or empty for the target of this session (RFC 7143 appendix C).
     pub send_targets: Option<&'t str>,
@@ -181,7 +181,7 @@ pub struct Negotiator {
 }
 
 impl Negotiator {
-    /// That of a session's first connection.
+    /// Creates the negotiation for a session's leading connection.
     pub fn leading(role: Role, settings: Settings) -> Self {
         Negotiator {
             role,
@@ -194,18 +194,18 @@ impl Negotiator {
         }
     }
 
-    /// That of another connection, of a session with these parameters.
+    /// Creates the negotiation for an additional connection of a session with these parameters.
     pub fn joining(role: Role, settings: Settings, session: SessionParams) -> Self {
         Negotiator { leading: false, session, ..Negotiator::leading(role, settings) }
     }
 
-    /// A target learns only from the first login request which session, and so which settings, the connection is for:
-    /// this takes them over before anything operational was negotiated.
+    /// Replaces the settings before any operational key is negotiated. A target learns which session a connection is for, and so
+    /// which settings apply, only from the first login request.
     pub fn set_settings(&mut self, settings: Settings) {
         self.settings = settings;
     }
 
-    /// The connection joins a session with these parameters.
+    /// Makes the connection join an existing session with these parameters.
     pub fn set_joining(&mut self, session: SessionParams) {
         self.leading = false;
         self.session = session;
@@ -216,22 +216,22 @@ impl Negotiator {
         &self.declared
     }
 
-    /// What runs in the session.
+    /// The type of the session.
     pub fn session_type(&self) -> SessionType {
         self.declared.session_type.unwrap_or_default()
     }
 
-    /// For an initiator: says what the session is for, before anything is sent.
+    /// Sets the session type. An initiator calls this before sending anything.
     pub fn set_session_type(&mut self, session_type: SessionType) {
         self.declared.session_type = Some(session_type);
     }
 
-    /// What is agreed for the session.
+    /// The negotiated session parameters.
     pub fn session(&self) -> &SessionParams {
         &self.session
     }
 
-    /// What is agreed for the connection. Its lengths hold in full feature phase; in login PDUs either side sends at most
+    /// The negotiated connection parameters. The lengths apply in full feature phase. In login PDUs, each side sends at most
     /// [`crate::params::RECV_LEN_DEFAULT`] bytes (RFC 7143 13.12).
     pub fn connection(&self) -> &ConnectionParams {
         &self.connection
@@ -242,7 +242,7 @@ impl Negotiator {
         Key::ALL.iter().all(|&key| self.state[key as usize] != State::Proposed || self.decides(key))
     }
 
-    /// Takes a whole text of the peer in `stage` and answers into `out`.
+    /// Processes a complete text from the peer in `stage`, and writes the answers to `out`.
     pub fn receive<'t>(
         &mut self,
         text: &'t Text,
@@ -250,7 +250,7 @@ impl Negotiator {
         out: &mut TextWriter,
     ) -> Result<Received<'t>, NegotiationError> {
         let mut received = Received::default();
-        // What a key means may hang on others in the same text: the session type comes first, FirstBurstLength last.
+        // A key's meaning may depend on others in the same text, so handle the session type first and FirstBurstLength last.
         for pass in 0..3 {
             for (name, value) in text.iter() {
                 let Some(key) = Key::parse(name) else {
@@ -274,20 +274,20 @@ impl Negotiator {
         if first <= max {
             return Ok(());
         }
-        // An initiator may always send less; where nothing is unsolicited the value has no meaning.
+        // An initiator may always send less. Without unsolicited data, the value is irrelevant.
         if self.role == Role::Initiator || self.is_irrelevant(Key::FirstBurstLength) {
             self.session.first_burst_len = max;
             return Ok(());
         }
-        // A target that has not spoken about it yet proposes a smaller one (offer).
+        // A target that has not negotiated the key yet will propose a smaller value in `offer`.
         if self.state[Key::FirstBurstLength as usize] == State::Done {
             return Err(NegotiationError::BurstLengths { first, max });
         }
         Ok(())
     }
 
-    /// Keys that nobody here knows, X- keys among them (RFC 7143 6.2: NotUnderstood). To answer the answer would go on
-    /// for ever.
+    /// Answers an unknown key, including X- keys, with NotUnderstood (RFC 7143 6.2). An answer is not answered, which would loop
+    /// forever.
     fn unknown(&self, name: &str, value: &str, out: &mut TextWriter) {
         if !CONSTANTS.contains(&value) {
             out.pair(name, NOT_UNDERSTOOD);
@@ -303,7 +303,7 @@ impl Negotiator {
         received: &mut Received<'t>,
     ) -> Result<(), NegotiationError> {
         if key == Key::Life && self.role == Role::Initiator {
-            // Targets that do not know the key say so; Plinth's says by it why it refuses a login.
+            // Other targets answer that they do not know the key. A Plinth target uses it to say why it refuses a login.
             return Ok(());
         }
         self.check_side(key)?;
@@ -316,7 +316,7 @@ impl Negotiator {
             return Err(NegotiationError::WrongStage { key, stage });
         }
         match key.rule() {
-            // A method's machine keeps the order of its keys itself.
+            // The authentication method's state machine enforces the order of its own keys.
             Rule::Security => {
                 received.security.push((key, value));
                 Ok(())
@@ -362,8 +362,8 @@ impl Negotiator {
             self.state[key as usize] = State::Done;
             return self.take_declaration(key, value, stage);
         }
-        // RFC 7143 6.3 has each key once in a login. libiscsi says its names and SessionType again in the operational stage
-        // when CHAP was offered and None chosen; the same thing said twice does no harm.
+        // RFC 7143 6.3 allows each key once per login. libiscsi repeats its names and SessionType in the operational stage if
+        // CHAP was offered and None was chosen. Repeating the same value is harmless.
         let before = (self.declared.clone(), self.connection.clone());
         self.take_declaration(key, value, stage)?;
         if before == (self.declared.clone(), self.connection.clone()) {
@@ -422,8 +422,8 @@ impl Negotiator {
     fn answer(&mut self, key: Key, value: &str, out: &mut TextWriter) -> Result<(), NegotiationError> {
         let name = key.name();
         if key.rule() == Rule::Obsolete {
-            // RFC 7143 13.25: Reject is what a responder should say; No and Irrelevant are allowed, and old initiators
-            // that propose markers take them without giving up.
+            // RFC 7143 13.25: a responder should answer Reject, but No and Irrelevant are allowed, and old initiators that
+            // propose markers accept those without failing.
             let constant = if matches!(key, Key::IfMarker | Key::OfMarker) { value::NO } else { IRRELEVANT };
             out.pair(name, constant);
             return Ok(());
@@ -459,10 +459,10 @@ impl Negotiator {
             || (key == Key::FirstBurstLength && no_unsolicited_data)
     }
 
-    /// Takes the answer to a proposal.
+    /// Processes the answer to a proposal.
     fn take_answer(&mut self, key: Key, value: &str) -> Result<(), NegotiationError> {
         if CONSTANTS.contains(&value) {
-            // The value stays as it is; that must be one that this side can live with.
+            // The value is unchanged, so it must be acceptable to this side.
             return if value == IRRELEVANT || !self.must_propose(key) {
                 Ok(())
             } else {
@@ -482,8 +482,8 @@ impl Negotiator {
         NegotiationError::BadAnswer { key, value: value.to_owned(), proposed: self.proposal(key) }
     }
 
-    /// What this side says in the operational stage beside its answers: its MaxRecvDataSegmentLength; an initiator,
-    /// every key; a target, those where silence would leave a value that its settings exclude.
+    /// Writes this side's own keys for the operational stage. Both roles declare MaxRecvDataSegmentLength. An initiator proposes
+    /// every key. A target proposes only those whose current value its settings exclude.
     pub fn offer(&mut self, out: &mut TextWriter) {
         if self.connection.max_recv_len != self.settings.recv_len() {
             self.connection.max_recv_len = self.settings.recv_len();
@@ -497,7 +497,7 @@ impl Negotiator {
                 continue;
             }
             let wanted = match self.role {
-                // Those that only new targets know are proposed where they change something.
+                // Only newer targets know these keys, so propose them only if they change something.
                 Role::Initiator if matches!(key, Key::TaskReporting | Key::ProtocolLevel) => {
                     self.differs(key)
                 }
@@ -517,7 +517,7 @@ impl Negotiator {
     }
 }
 
-/// In which pass over a text a key is looked at.
+/// The pass over a text in which a key is handled.
 fn pass_of(key: Key) -> u8 {
     match key {
         Key::SessionType => 0,
@@ -526,8 +526,9 @@ fn pass_of(key: Key) -> u8 {
     }
 }
 
-/// RFC 7143 12: only names, aliases and authentication in the security stage; 13, "Use", for the others. The length
-/// that is declared by "ALL" is taken there too.
+/// Whether a key is allowed in a stage. RFC 7143 12 allows only names, aliases and authentication in the security stage, and
+/// "Use" in section 13 covers the other keys. MaxRecvDataSegmentLength, whose use is "ALL", is accepted in the security stage
+/// too.
 fn stage_allows(key: Key, stage: LoginStage) -> bool {
     match key.usage() {
         Use::LoginByInitiator => stage != LoginStage::FullFeature,

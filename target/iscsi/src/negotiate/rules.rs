@@ -1,4 +1,4 @@
-//! Result functions (RFC 7143 6.2.1, 6.2.2, 13): what follows from a proposal and this side's settings.
+//! Result functions (RFC 7143 6.2.1, 6.2.2, 13), which combine a proposal with this side's settings.
 
 use super::{Key, Negotiator, Role, Rule, value};
 use crate::params::{ConnectionParams, DigestKind, SessionParams, TaskReporting, join};
@@ -22,12 +22,12 @@ impl Agreed {
     }
 }
 
-/// What comes of a proposal.
+/// The outcome of a proposal.
 pub(super) enum Combined {
     Agreed(Agreed),
-    /// `Reject`, and the value stays.
+    /// Answer `Reject`, and keep the current value.
     Inadmissible,
-    /// Not even the value that stays is one that this side takes.
+    /// Even the current value is unacceptable to this side.
     Impossible,
 }
 
@@ -48,20 +48,19 @@ impl Negotiator {
         result.map_or(Combined::Inadmissible, |n| Combined::Agreed(Agreed::Number(n)))
     }
 
-    /// This side's number; FirstBurstLength within the MaxBurstLength that is agreed so far.
+    /// This side's value. FirstBurstLength is capped at the MaxBurstLength agreed so far.
     fn limit(&self, key: Key) -> Option<u32> {
         let ours = self.settings.wanted(key)?;
         Some(if key == Key::FirstBurstLength { ours.min(self.session.max_burst_len) } else { ours })
     }
 
-    /// The number that this side proposes. An initiator proposes both burst lengths at once, so that the one that is
-    /// agreed so far does not bound the other.
+    /// The value that this side proposes. An initiator proposes both burst lengths together, so the MaxBurstLength agreed so far
+    /// does not cap FirstBurstLength.
     fn proposed(&self, key: Key) -> Option<u32> {
         if self.role == Role::Initiator { self.settings.wanted(key) } else { self.limit(key) }
     }
 
-    /// RFC 7143 6.2.1: the first of the proposer's list that this side takes; elements that are unknown here are passed
-    /// over.
+    /// Picks the first element of the proposer's list that this side accepts, skipping unknown ones (RFC 7143 6.2.1).
     fn pick(&self, key: Key, text: &str) -> Combined {
         let Some(mut elements) = value::list(text) else { return Combined::Inadmissible };
         let found = elements.find_map(|element| self.listed(key, element));
@@ -72,7 +71,7 @@ impl Negotiator {
         }
     }
 
-    /// What the list element means, if this side takes it.
+    /// Parses a list element, if this side accepts it.
     fn listed(&self, key: Key, element: &str) -> Option<Agreed> {
         match key {
             Key::TaskReporting => {
@@ -90,7 +89,7 @@ impl Negotiator {
         if key == Key::HeaderDigest { &self.settings.header_digest } else { &self.settings.data_digest }
     }
 
-    /// What follows from this side's proposal and the peer's answer, if it can.
+    /// The agreed value, if the peer's answer is consistent with this side's proposal.
     pub(super) fn follows(&self, key: Key, text: &str) -> Option<Agreed> {
         if key.rule() == Rule::List {
             return self.listed(key, text);
@@ -106,7 +105,7 @@ impl Negotiator {
         Some(Agreed::Number(n))
     }
 
-    /// Puts what was agreed where it belongs.
+    /// Stores an agreed value.
     pub(super) fn agree(&mut self, key: Key, agreed: Agreed) {
         match agreed {
             Agreed::Number(n) => self.session.set(key, n),
@@ -125,7 +124,7 @@ impl Negotiator {
         }
     }
 
-    /// Whether the value that holds now is one that this side's settings exclude.
+    /// Whether this side's settings exclude the current value.
     pub(super) fn must_propose(&self, key: Key) -> bool {
         match (key, key.rule()) {
             (Key::TaskReporting, _) => !self.settings.task_reporting.contains(&self.session.task_reporting),
@@ -142,8 +141,8 @@ impl Negotiator {
         }
     }
 
-    /// Whether this side's proposal decides alone, so that the peer need not answer it (RFC 7143 6.2.2): No where both have to
-    /// say Yes, Yes where one is enough.
+    /// Whether this side's proposal alone determines the result, so that the peer need not answer (RFC 7143 6.2.2): No for an AND
+    /// key, and Yes for an OR key.
     pub(super) fn decides(&self, key: Key) -> bool {
         match key.rule() {
             Rule::And => self.proposed(key) == Some(0),
@@ -152,7 +151,7 @@ impl Negotiator {
         }
     }
 
-    /// Whether this side wants something else than what holds without negotiation.
+    /// Whether this side wants a value other than the default.
     pub(super) fn differs(&self, key: Key) -> bool {
         match key {
             Key::TaskReporting => self.settings.task_reporting != [SessionParams::default().task_reporting],

@@ -4,7 +4,7 @@ use super::{Opcode, PduError};
 
 /// The longest CDB (SPC-4 4.2.4: 8 bytes, and at most 252 more).
 pub const CDB_BYTES_MAX: usize = 260;
-/// The most that TotalAHSLength can say.
+/// The largest size that TotalAHSLength can express.
 pub const AHS_BYTES_MAX: usize = 255 * 4;
 
 const TYPE_EXTENDED_CDB: u8 = 1;
@@ -13,14 +13,14 @@ const TYPE_BIDI_READ_LENGTH: u8 = 2;
 /// What a SCSI Command's additional header segments hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ahs<'a> {
-    /// The CDB from its byte 16 on.
+    /// The CDB from byte 16 onward.
     pub cdb_rest: &'a [u8],
-    /// Bytes that the initiator takes of a bidirectional command.
+    /// The expected read length of a bidirectional command, in bytes.
     pub bidi_read_len: Option<u32>,
 }
 
 impl<'a> Ahs<'a> {
-    /// Reads `bytes`, all of TotalAHSLength.
+    /// Parses `bytes`, which must span all of TotalAHSLength.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, PduError> {
         let mut ahs = Ahs::default();
         let mut rest = bytes;
@@ -67,7 +67,7 @@ impl<'a> Ahs<'a> {
         cdb + if self.bidi_read_len.is_some() { 8 } else { 0 }
     }
 
-    /// Appends the segments to `out`, padded. A CDB beyond [`CDB_BYTES_MAX`] is the caller's mistake and is refused.
+    /// Appends the padded segments to `out`. A CDB longer than [`CDB_BYTES_MAX`] is a caller's bug, and is refused.
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), PduError> {
         if self.cdb_rest.len() > CDB_BYTES_MAX - 16 {
             return bad("the extended CDB is longer than 260 bytes");

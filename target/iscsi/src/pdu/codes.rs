@@ -1,13 +1,13 @@
 //! The codes in PDU fields.
 
-/// An enumeration of one wire byte that keeps values that it does not know.
+/// Defines an enum for a one-byte field that preserves unknown values.
 macro_rules! codes {
     ($(#[$doc:meta])* $name:ident { $($(#[$vdoc:meta])* $variant:ident = $value:literal,)* }) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum $name {
             $($(#[$vdoc])* $variant,)*
-            /// A value that RFC 7143 does not give.
+            /// A value that RFC 7143 does not define.
             Other(u8),
         }
 
@@ -23,7 +23,7 @@ macro_rules! codes {
                 }
             }
 
-            /// What `code` means.
+            /// Decodes `code`.
             pub const fn from_code(code: u8) -> Self {
                 match code {
                     $($value => $name::$variant,)*
@@ -81,7 +81,7 @@ codes! {
         NotSupported = 5,
         /// Function authorization failed.
         NotAuthorized = 6,
-        /// Function succeeded (what a QUERY asks about is there).
+        /// Function succeeded (the subject of a QUERY exists).
         Succeeded = 7,
         /// Function rejected.
         Rejected = 255,
@@ -175,13 +175,13 @@ codes! {
 codes! {
     /// SNACK types (RFC 7143 11.16.1).
     SnackType {
-        /// Data-In or R2T that is missing.
+        /// Requests missing Data-In or R2T PDUs.
         DataOrR2t = 0,
-        /// Status that is missing.
+        /// Requests missing status.
         Status = 1,
         /// DataACK.
         DataAck = 2,
-        /// Data-In again from the start, resegmented.
+        /// Requests all Data-In again from the start, resegmented.
         RData = 3,
     }
 }
@@ -208,7 +208,7 @@ impl TaskAttribute {
         self as u8
     }
 
-    /// What `code` means; 5 to 7 are reserved.
+    /// Decodes `code`. The values 5 to 7 are reserved.
     pub const fn from_code(code: u8) -> Option<Self> {
         Some(match code {
             0 => TaskAttribute::Untagged,
@@ -238,7 +238,7 @@ impl LoginStage {
         self as u8
     }
 
-    /// What `code` means; 2 is reserved.
+    /// Decodes `code`. The value 2 is reserved.
     pub const fn from_code(code: u8) -> Option<Self> {
         Some(match code {
             0 => LoginStage::Security,
@@ -255,7 +255,7 @@ macro_rules! login_status {
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum LoginStatus {
             $($(#[$vdoc])* $variant,)*
-            /// A value that RFC 7143 does not give.
+            /// A value that RFC 7143 does not define.
             Other(u16),
         }
 
@@ -271,7 +271,7 @@ macro_rules! login_status {
                 }
             }
 
-            /// What `code` means.
+            /// Decodes `code`.
             pub const fn from_code(code: u16) -> Self {
                 match code {
                     $($value => LoginStatus::$variant,)*
@@ -279,7 +279,7 @@ macro_rules! login_status {
                 }
             }
 
-            /// In words.
+            /// A description of the status.
             pub const fn text(self) -> &'static str {
                 match self {
                     $(LoginStatus::$variant => $text,)*
@@ -330,7 +330,7 @@ login_status! {
 }
 
 impl LoginStatus {
-    /// Whether the login may go on.
+    /// Whether the login may continue.
     pub const fn is_success(self) -> bool {
         self.class() == 0
     }

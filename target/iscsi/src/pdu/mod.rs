@@ -4,10 +4,10 @@
 //!   BHS 48 bytes | AHS 0..1020 | header digest 0/4 | data 0..2^24-1 | padding to 4 | data digest 0/4
 //! ```
 //!
-//! [`Frame`] reads the lengths of any header, also of one that does not parse, so that the stream stays in step.
-//! [`Request`] is what an initiator sends, [`Response`] what a target sends, [`Pdu`] either. Parsing allocates nothing;
-//! reserved fields are ignored as RFC 7143 11 asks of a receiver, and written as zero. Fields whose meaning depends on
-//! the session (numbers, tags, lengths that were negotiated) are checked by the session machine.
+//! [`Frame`] reads the lengths of any header, even an invalid one, so that the stream stays synchronized. [`Request`] is what an
+//! initiator sends, [`Response`] is what a target sends, and [`Pdu`] is either. Parsing does not allocate. Reserved fields are
+//! ignored, as RFC 7143 11 requires of a receiver, and are written as zero. The session state machine checks the fields that
+//! depend on the session (sequence numbers, tags and negotiated lengths).
 
 mod ahs;
 mod codes;
@@ -33,15 +33,15 @@ pub use response::{
 use crate::serial::Serial;
 use wire::{Reader, u24_at};
 
-/// Bytes of a basic header segment.
+/// The size of a basic header segment.
 pub const BHS_LEN: usize = 48;
 /// A basic header segment.
 pub type Bhs = [u8; BHS_LEN];
-/// Bytes of a digest.
+/// The size of a digest.
 pub const DIGEST_LEN: usize = 4;
 /// The largest DataSegmentLength (24 bits).
 pub const DATA_SEGMENT_MAX: u32 = 0x00ff_ffff;
-/// The version that this crate speaks, for Version-max, Version-min and Version-active (RFC 7143 11.12.4).
+/// The protocol version that this crate implements, for Version-max, Version-min and Version-active (RFC 7143 11.12.4).
 pub const VERSION: u8 = 0;
 
 /// An initiator task tag, target transfer tag or SNACK tag.
@@ -52,13 +52,13 @@ impl Tag {
     /// "No tag" (0xffffffff).
     pub const RESERVED: Tag = Tag(0xffff_ffff);
 
-    /// Whether this stands for no tag.
+    /// Whether this is the reserved "no tag" value.
     pub const fn is_reserved(self) -> bool {
         self.0 == Tag::RESERVED.0
     }
 }
 
-/// What a header's first byte says it is (RFC 7143 11.2.1.2).
+/// The PDU type in a header's first byte (RFC 7143 11.2.1.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 #[allow(missing_docs)]
@@ -106,7 +106,7 @@ impl Opcode {
         Opcode::Reject,
     ];
 
-    /// The opcode in a header's first byte (its low 6 bits), if it is one.
+    /// The opcode in the low 6 bits of a header's first byte, if it is valid.
     pub const fn of(byte: u8) -> Option<Opcode> {
         Some(match byte & 0x3f {
             0x00 => Opcode::NopOut,
@@ -131,34 +131,33 @@ impl Opcode {
         })
     }
 
-    /// Whether an initiator sends it.
+    /// Whether an initiator sends this PDU type.
     pub const fn is_request(self) -> bool {
         (self as u8) < 0x20
     }
 }
 
-/// A header that is not a PDU of the direction that it was read for.
+/// Why a header is not a valid PDU for the expected direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PduError {
     /// No such opcode.
     #[error("opcode {0:#04x} is not one of RFC 7143 11.2.1.2")]
     UnknownOpcode(u8),
-    /// An opcode of the other end.
+    /// An opcode that only the other role may send.
     #[error("{0:?} came from the wrong end of the connection")]
     WrongDirection(Opcode),
-    /// A field holds what it must not.
+    /// A field has an invalid value.
     #[error("{opcode:?}: {problem}")]
     Field {
-        /// Which PDU.
+        /// The PDU's type.
         opcode: Opcode,
-        /// Which field, and what would be right.
+        /// Which field is invalid, and what was expected.
         problem: &'static str,
     },
 }
 
 impl PduError {
-    /// The reason of the Reject that answers it (RFC 7143 11.17.1). A bad Login Request is answered by a Login
-    /// Response instead.
+    /// The reason code of the Reject for this error (RFC 7143 11.17.1). An invalid Login Request gets a Login Response instead.
     pub const fn reject_reason(self) -> RejectReason {
         match self {
             PduError::UnknownOpcode(_) => RejectReason::CommandNotSupported,
@@ -168,7 +167,7 @@ impl PduError {
     }
 }
 
-/// The lengths in a header (RFC 7143 11.2.1.5, 11.2.1.6): readable whether or not the header parses.
+/// The lengths in a header (RFC 7143 11.2.1.5, 11.2.1.6). They can be read even if the header is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame {
     /// Bytes of additional header segments, a multiple of 4.
@@ -178,13 +177,13 @@ pub struct Frame {
 }
 
 impl Frame {
-    /// Those of `bhs`.
+    /// Reads the lengths from `bhs`.
     #[inline]
     pub const fn of(bhs: &Bhs) -> Frame {
         Frame { ahs_len: bhs[4] as usize * 4, data_len: u24_at(bhs, 5) }
     }
 
-    /// Bytes from the first of the BHS to before the header digest.
+    /// The size of the BHS and AHS, excluding the header digest.
     #[inline]
     pub const fn header_len(self) -> usize {
         BHS_LEN + self.ahs_len
@@ -207,19 +206,19 @@ impl Frame {
     }
 }
 
-/// Bytes that fill `len` up to a multiple of 4.
+/// The number of bytes that pad `len` to a multiple of 4.
 #[inline]
 pub const fn padding(len: u32) -> usize {
     (len.wrapping_neg() & 3) as usize
 }
 
-/// Writes DataSegmentLength into a header that is encoded already.
+/// Writes DataSegmentLength into an already encoded header.
 #[inline]
 pub const fn set_data_len(bhs: &mut Bhs, len: u32) {
     wire::put_u24(bhs, 5, len);
 }
 
-/// The three numbers in every PDU that a target sends (RFC 7143 11.4.8 to 11.4.10).
+/// The three sequence numbers in every PDU that a target sends (RFC 7143 11.4.8 to 11.4.10).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TargetNumbers {
     /// StatSN (0 in a Data-In without status).
@@ -231,7 +230,7 @@ pub struct TargetNumbers {
 }
 
 impl TargetNumbers {
-    /// Writes them into a header that is encoded already: numbers are given when a PDU is sent, not when it is made.
+    /// Writes the numbers into an already encoded header. They are assigned when a PDU is sent, not when it is built.
     #[inline]
     pub const fn stamp(self, bhs: &mut Bhs) {
         wire::put_u32(bhs, 24, self.stat_sn.0);
@@ -254,7 +253,7 @@ pub enum Pdu {
 }
 
 impl Pdu {
-    /// Reads a header.
+    /// Parses a header.
     pub fn parse(bhs: &Bhs) -> Result<Pdu, PduError> {
         match Opcode::of(bhs[0]) {
             Some(opcode) if opcode.is_request() => Request::parse(bhs).map(Pdu::Request),
@@ -263,7 +262,7 @@ impl Pdu {
         }
     }
 
-    /// Writes every byte of a header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         match self {
             Pdu::Request(p) => p.encode(out),
