@@ -17,14 +17,14 @@ impl Serial {
         Serial(self.0.wrapping_add(n))
     }
 
-    /// This number less `n`.
+    /// This number minus `n`.
     #[must_use]
     pub const fn minus(self, n: u32) -> Self {
         Serial(self.0.wrapping_sub(n))
     }
 
-    /// How far `self` lies after `earlier`; negative where it lies before. Exactly 2^31 apart counts as before, in
-    /// either direction (RFC 1982 leaves that undefined; such a number is outside every window).
+    /// The distance from `earlier` to `self`, which is negative if `self` comes first. Numbers exactly 2^31 apart each count as
+    /// preceding the other. RFC 1982 leaves that undefined, and such a number is outside every window.
     pub const fn since(self, earlier: Serial) -> i32 {
         self.0.wrapping_sub(earlier.0).cast_signed()
     }
@@ -34,7 +34,7 @@ impl Serial {
         self.since(other) < 0
     }
 
-    /// Whether this number comes before `other` or is it.
+    /// Whether this number precedes or equals `other`.
     pub const fn precedes_or_is(self, other: Serial) -> bool {
         self.0 == other.0 || self.precedes(other)
     }

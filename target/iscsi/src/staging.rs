@@ -1,22 +1,22 @@
-//! The bytes of a connection between a receive and their parser.
+//! The staging buffer, which holds a connection's bytes between a receive and the parser.
 //!
-//! The buffer is one page for a quiet connection and 64 KiB for a busy one. While the rest of a large data segment is
-//! received into a command's memory, only a page of room stands behind it: little else follows.
+//! The buffer is one page for a quiet connection, and 64 KiB for a busy one. While the rest of a large data segment is received
+//! directly into a command's memory, only one page is offered after it, because little else follows.
 
 use block::{Buf, PAGE_BYTES, Pool};
 
-/// Room of a quiet connection, bytes.
+/// The buffer size of a quiet connection, in bytes.
 const QUIET: usize = PAGE_BYTES;
-/// Room of a busy one, bytes.
+/// The buffer size of a busy connection, in bytes.
 const BUSY: usize = 64 * 1024;
-/// Small receives in a row after which the buffer shrinks.
+/// The number of consecutive small receives after which the buffer shrinks.
 const SMALL_RECEIVES: u8 = 4;
 
-/// See the module.
+/// A receive buffer that adapts its size to the connection's traffic.
 #[derive(Debug, Default)]
 pub struct Staging {
     buf: Option<Buf>,
-    /// What is received and not used up.
+    /// The range of bytes that have been received but not consumed.
     start: usize,
     end: usize,
     busy: bool,
@@ -24,25 +24,25 @@ pub struct Staging {
 }
 
 impl Staging {
-    /// What is received and not used up.
+    /// The bytes that have been received but not consumed.
     #[inline]
     pub fn bytes(&self) -> &[u8] {
         self.buf.as_ref().map_or(&[], |b| &b[self.start..self.end])
     }
 
-    /// Uses up the first `n` bytes.
+    /// Consumes the first `n` bytes.
     #[inline]
     pub fn consume(&mut self, n: usize) {
         debug_assert!(n <= self.end - self.start);
         self.start = (self.start + n).min(self.end);
     }
 
-    /// Memory that it holds, bytes.
+    /// The memory held, in bytes.
     pub fn held_bytes(&self) -> usize {
         self.buf.as_ref().map_or(0, Buf::capacity)
     }
 
-    /// The room for the next receive. It comes back by [`Staging::give_back`].
+    /// Lends out the free space for the next receive. Return it with [`Staging::give_back`].
     pub fn room(&mut self, pool: &Pool, beside_direct: bool) -> Buf {
         let have = self.end - self.start;
         let want = if self.busy || have > QUIET / 2 { BUSY } else { QUIET };
@@ -69,8 +69,8 @@ impl Staging {
         buf
     }
 
-    /// Takes the room back with `n` bytes in it; `alone`: nothing was received beside it, so that its use says how large
-    /// the next one should be.
+    /// Takes the buffer back with `n` received bytes. If `alone` is set, the receive used no other buffer, so `n` determines the
+    /// next buffer's size.
     pub fn give_back(&mut self, mut buf: Buf, n: usize, alone: bool) {
         let room = buf.len();
         let n = n.min(room);
@@ -82,7 +82,7 @@ impl Staging {
         self.buf = Some(buf);
     }
 
-    /// Takes bytes that were received elsewhere, and are no more than such a buffer holds.
+    /// Appends bytes that were received elsewhere. They must fit into a staging buffer.
     pub fn put(&mut self, pool: &Pool, bytes: &[u8]) {
         for piece in bytes.chunks(QUIET / 2) {
             let mut room = self.room(pool, false);

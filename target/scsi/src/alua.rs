@@ -1,8 +1,8 @@
-//! Asymmetric logical unit access (SPC-4 5.15): target port groups, their states, and what each state lets pass.
+//! Asymmetric logical unit access (SPC-4 5.15): target port groups, their states, and the commands that each state allows.
 //!
-//! A target port group is a portal group: it has one target port, whose relative identifier is the portal group tag. The
-//! high-availability layer moves states with [`LogicalUnit::set_access_state`] (implicit), an initiator with SET TARGET
-//! PORT GROUPS where that is allowed (explicit).
+//! Each portal group is a target port group with one target port, whose relative identifier is the portal group tag. The
+//! high-availability layer changes states with [`LogicalUnit::set_access_state`] (implicit). If allowed, an initiator changes
+//! them with SET TARGET PORT GROUPS (explicit).
 //!
 //! ```text
 //!   active/optimized ◀──▶ active/non-optimized ◀──▶ standby ◀──▶ unavailable      every one to every other,
@@ -18,7 +18,7 @@ use crate::task::{Call, Outcome};
 use crate::unit::State;
 use crate::{LogicalUnit, LuConfig, NexusId};
 
-/// Target port groups of one unit: portal groups beyond this number have no state of their own (active/optimized).
+/// Maximum number of target port groups per LUN. Further portal groups have no state of their own, and are active/optimized.
 pub const PORT_GROUPS_MAX: usize = 1024;
 
 /// ASYMMETRIC ACCESS STATE (SPC-4 table 248).
@@ -28,13 +28,13 @@ pub enum AccessState {
     /// All commands, at full speed.
     #[default]
     ActiveOptimized = 0x0,
-    /// All commands, on a longer way.
+    /// All commands, over a slower path.
     ActiveNonOptimized = 0x1,
-    /// Commands that manage, none to the medium.
+    /// Management commands, but no medium access.
     Standby = 0x2,
-    /// Commands that tell who is there.
+    /// Only the commands that identify the LUN and its ports.
     Unavailable = 0x3,
-    /// On the way from one state to another.
+    /// Changing from one state to another.
     Transitioning = 0xf,
 }
 
@@ -46,12 +46,13 @@ impl AccessState {
             .find(|&s| s as u8 == code)
     }
 
-    /// Every command passes.
+    /// Whether all commands are allowed.
     pub fn is_active(self) -> bool {
         matches!(self, AccessState::ActiveOptimized | AccessState::ActiveNonOptimized)
     }
 
-    /// The refusal of a command in this state (SPC-4 5.15.2.4 to 5.15.2.7); NOT READY with the state as reason.
+    /// Checks whether this state allows a command (SPC-4 5.15.2.4 to 5.15.2.7). The error is NOT READY, with the state as the
+    /// reason.
     pub(crate) fn admit(self, cdb: &[u8]) -> Result<(), Sense> {
         let asc = match self {
             AccessState::ActiveOptimized | AccessState::ActiveNonOptimized => return Ok(()),
@@ -69,7 +70,7 @@ impl AccessState {
             (0x15 | 0x55 | 0x1a | 0x5a | 0x1c | 0x1d | 0x4c | 0x4d | 0x5e | 0x5f, _) => {
                 self == AccessState::Standby
             }
-            // REPORT SUPPORTED OPERATION CODES and TASK MANAGEMENT FUNCTIONS tell of the device server alone.
+            // REPORT SUPPORTED OPERATION CODES and TASK MANAGEMENT FUNCTIONS describe only the device server.
             (0xa3, 0x0c | 0x0d) => self == AccessState::Standby,
             _ => false,
         };
@@ -94,11 +95,11 @@ struct Group {
     cause: Cause,
 }
 
-/// The target port groups of a unit.
+/// The target port groups of a LUN.
 #[derive(Debug)]
 pub(crate) struct Alua {
     groups: BTreeMap<u16, Group>,
-    /// Where several nodes serve the unit: the ports of all of them, and whether each can be used.
+    /// If several nodes serve the LUN, the ports of all of them, and whether each is usable.
     all: Vec<(u16, bool)>,
     implicit: bool,
     explicit: bool,
@@ -111,7 +112,7 @@ impl Default for Alua {
 }
 
 impl Alua {
-    /// A group through which the unit is reached.
+    /// Adds a group through which the LUN is reached.
     pub(crate) fn know(&mut self, group: u16) {
         if self.groups.len() < PORT_GROUPS_MAX {
             self.groups.entry(group).or_default();
@@ -123,7 +124,7 @@ impl Alua {
         self.groups.keys().copied().collect()
     }
 
-    /// The ports of all nodes; says whether that is news.
+    /// Sets the ports of all nodes. Returns whether they changed.
     pub(crate) fn set_all(&mut self, all: Vec<(u16, bool)>) -> bool {
         std::mem::replace(&mut self.all, all) != self.all
     }
@@ -176,8 +177,7 @@ impl Alua {
         b.0
     }
 
-    /// Carries a SET TARGET PORT GROUPS parameter list out, wholly or not at all (SPC-4 6.45); says whether a state
-    /// changed.
+    /// Applies a SET TARGET PORT GROUPS parameter list atomically (SPC-4 6.45). Returns whether a state changed.
     fn set_explicitly(&mut self, config: &LuConfig, list: &[u8]) -> Result<bool, Sense> {
         let descriptors = list.get(4..).unwrap_or_default();
         if !descriptors.len().is_multiple_of(4) || list.len() < 4 {
@@ -189,7 +189,7 @@ impl Alua {
             let state = AccessState::from_code(d[0] & 0x0f)
                 .filter(|&s| s != AccessState::Transitioning)
                 .ok_or(Sense::parameter_bit(at, 3))?;
-            // The way back is the same.
+            // The mapping between portal groups and port numbers is its own inverse.
             let group = config.port_number(be16(d, 2));
             if !self.groups.contains_key(&group) || wanted.iter().any(|&(g, _)| g == group) {
                 return Err(Sense::parameter(at + 2));
@@ -205,8 +205,8 @@ impl Alua {
 }
 
 impl LogicalUnit {
-    /// The portal groups through which the unit is reached: its target ports, and its target port groups. Those that are
-    /// new are active/optimized; those that are gone are forgotten.
+    /// Sets the portal groups through which the LUN is reached, which are its target ports and target port groups. New groups are
+    /// active/optimized, and removed ones are forgotten.
     pub fn set_port_groups(&self, groups: &[u16]) {
         let mut state = self.lock();
         state.reservations.lock().set_ports(groups.to_vec());
@@ -219,7 +219,7 @@ impl LogicalUnit {
         self.moved();
     }
 
-    /// Gives a target port group a state. Every nexus is told by a unit attention where it changed.
+    /// Sets a target port group's state. If it changed, every nexus gets a unit attention.
     pub fn set_access_state(&self, group: u16, to: AccessState, preferred: bool) {
         let mut state = self.lock();
         state.alua.know(group);
@@ -241,7 +241,7 @@ impl LogicalUnit {
         self.lock().alua.state(group)
     }
 
-    /// Whether the unit says that its states change by themselves, and whether initiators may change them.
+    /// Sets whether the LUN reports implicit state changes, and whether initiators may change states explicitly.
     pub fn set_access_modes(&self, implicit: bool, explicit: bool) {
         let mut state = self.lock();
         state.alua.implicit = implicit;

@@ -1,4 +1,4 @@
-//! What passes between a task and the engine that runs it.
+//! The interface between a task and the engine that runs it.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 use crate::LogicalUnit;
 
-/// An I_T nexus, unique within the daemon's life.
+/// The ID of an I_T nexus, unique for the lifetime of the daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NexusId(pub u64);
 
@@ -30,10 +30,10 @@ pub struct TargetPort {
     pub portal_group: u16,
 }
 
-/// Who talks to whom.
+/// An I_T nexus: an initiator port and a target port.
 #[derive(Clone, Debug)]
 pub struct Nexus {
-    /// Its identifier.
+    /// The nexus's ID.
     pub id: NexusId,
     /// The initiator's side.
     pub initiator: Arc<InitiatorPort>,
@@ -64,56 +64,56 @@ pub struct Command {
     pub cdb: SmallVec<[u8; 16]>,
     /// Task attribute.
     pub attribute: Attribute,
-    /// Bytes that the initiator takes at most.
+    /// The maximum number of bytes that the initiator accepts.
     pub expected_in: u32,
-    /// Bytes that the initiator said it sends.
+    /// The number of bytes that the initiator announced it would send.
     pub expected_out: u32,
-    /// What it sent.
+    /// The data that the initiator sent.
     pub data_out: Bufs,
 }
 
 /// One operation on a device.
 #[derive(Debug)]
 pub enum IoOp {
-    /// Read `len` bytes; the engine brings the buffers.
+    /// Read `len` bytes. The engine supplies the buffers.
     Read {
-        /// First byte.
+        /// The offset in bytes.
         offset: u64,
-        /// Bytes.
+        /// The length in bytes.
         len: u32,
     },
     /// Write the buffers.
     Write {
-        /// First byte.
+        /// The offset in bytes.
         offset: u64,
         /// Data.
         bufs: Bufs,
-        /// On the medium before completion.
+        /// The data must be on stable storage before completion.
         fua: bool,
     },
-    /// Put completed writes on the medium.
+    /// Flush completed writes to stable storage.
     Flush,
     /// Free the space.
     Discard {
-        /// First byte.
+        /// The offset in bytes.
         offset: u64,
-        /// Bytes.
+        /// The length in bytes.
         len: u64,
     },
-    /// Make it read as zeroes.
+    /// Make the range read as zeroes.
     WriteZeroes {
-        /// First byte.
+        /// The offset in bytes.
         offset: u64,
-        /// Bytes.
+        /// The length in bytes.
         len: u64,
-        /// Free the space where that still reads as zeroes.
+        /// Also free the space, if it then still reads as zeroes.
         unmap: bool,
     },
-    /// What is mapped.
+    /// Query which parts of the range are mapped.
     Map {
-        /// First byte.
+        /// The offset in bytes.
         offset: u64,
-        /// Bytes.
+        /// The length in bytes.
         len: u64,
     },
 }
@@ -121,35 +121,35 @@ pub enum IoOp {
 /// Whose tasks to abort.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Victims {
-    /// Every task of the unit but the one that asks.
+    /// Every task of the LUN except the requesting one.
     All,
-    /// Those of these nexuses.
+    /// The tasks of these nexuses.
     Nexuses(Vec<NexusId>),
 }
 
-/// What a task wants next.
+/// What a task needs the engine to do next.
 #[derive(Debug)]
 pub enum Step {
-    /// Run `op` on `on`, or on the task's own unit; resume with [`Input::Io`].
+    /// Run `op` on `on`, or on the task's own LUN; resume with [`Input::Io`].
     Io {
-        /// Another unit (third-party copy).
+        /// Another LUN (third-party copy).
         on: Option<Arc<LogicalUnit>>,
         /// The operation.
         op: IoOp,
     },
-    /// Abort tasks of the task's unit on every thread and wait until they are gone; resume with [`Input::Aborted`].
+    /// Abort tasks of this LUN on every thread and wait until they have ended; resume with [`Input::Aborted`].
     Abort(Victims),
-    /// Make the unit's persistent state durable ([`LogicalUnit::durable_state`]); resume with [`Input::Persisted`].
+    /// Persist the LUN's state ([`LogicalUnit::durable_state`]); resume with [`Input::Persisted`].
     Persist,
     /// Wait for the waker that the task took; resume with [`Input::Woken`].
     Wait,
-    /// Do nothing until then; resume with [`Input::Woken`].
+    /// Sleep until this time; resume with [`Input::Woken`].
     Pause(Mono),
-    /// Send this reply, and go on in the background; resume with [`Input::Replied`].
+    /// Send this reply, and continue in the background; resume with [`Input::Replied`].
     Reply(Reply),
-    /// Send this reply; the task is over.
+    /// Send this reply; the task has finished.
     Done(Reply),
-    /// A task that replied before is over.
+    /// A task that has already replied has finished.
     Finished,
 }
 
@@ -160,20 +160,20 @@ pub enum Input {
     Start,
     /// The operation ended.
     Io {
-        /// How.
+        /// The operation's result.
         result: Result<(), IoError>,
-        /// Its buffers.
+        /// The operation's buffers.
         bufs: Bufs,
         /// What [`IoOp::Map`] found.
         extents: Vec<Extent>,
     },
-    /// The victims are gone.
+    /// The aborted tasks have ended.
     Aborted,
-    /// The state is durable, or could not be made so.
+    /// The result of persisting the state.
     Persisted(Result<(), IoError>),
     /// The waker was called.
     Woken,
-    /// The reply is on its way.
+    /// The reply has been queued.
     Replied,
 }
 
@@ -182,11 +182,11 @@ pub type Waker = Box<dyn FnOnce() + Send>;
 
 /// What a step may use.
 pub struct StepContext<'a> {
-    /// Now.
+    /// The current time.
     pub now: Mono,
-    /// Buffers of the thread.
+    /// The thread's buffer pool.
     pub pool: &'a Pool,
-    /// Makes a waker for the task that is stepped.
+    /// Creates a waker for the task being stepped.
     pub waker: &'a dyn Fn() -> Waker,
 }
 
@@ -224,16 +224,16 @@ pub enum DataIn {
     Bufs(Bufs),
 }
 
-/// The end of a command.
+/// The result of a command.
 #[derive(Debug)]
 pub struct Reply {
     /// Status.
     pub status: Status,
-    /// Sense data, in the unit's format, for CHECK CONDITION.
+    /// Sense data for CHECK CONDITION, in the LUN's format.
     pub sense: Option<Vec<u8>>,
     /// Data for the initiator, not more than `expected_in`.
     pub data_in: DataIn,
-    /// Bytes that the command would transfer in its direction if nothing limited it: what residuals are computed from
-    /// (RFC 7143 11.4.5.1).
+    /// The number of bytes that the command would transfer if nothing limited it. Residuals are computed from this (RFC 7143
+    /// 11.4.5.1).
     pub transfer_len: u64,
 }

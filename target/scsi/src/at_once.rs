@@ -1,6 +1,7 @@
-//! A READ or WRITE without a task: one about which nothing is to be said but GOOD, on a device that does it within the call.
+//! The fast path: a READ or WRITE that runs without a task, because its status is simply GOOD and its device completes it
+//! synchronously.
 //!
-//! Whatever is unusual is left to a task, which finds out what it is: nothing is refused here, and no unit attention is used up.
+//! Anything unusual is left to a task, which diagnoses it. The fast path refuses nothing, and consumes no unit attention.
 
 use std::sync::LazyLock;
 
@@ -12,7 +13,7 @@ use crate::range_lock::Range;
 use crate::rw::{Span, asks_fua, no_protection};
 use crate::task::check_cdb;
 
-/// Longer transfers would keep the thread's other sessions waiting.
+/// Maximum transfer size on the fast path. Longer transfers would delay the thread's other sessions.
 pub const AT_ONCE_BYTES_MAX: u32 = 1 << 20;
 
 /// Operation codes of reads and of writes, each with the bits of its CDB that a task would refuse.
@@ -35,12 +36,12 @@ pub fn blocks_of(cdb: &[u8; 16]) -> std::ops::Range<u64> {
 }
 
 impl ItNexusLun {
-    /// The bytes of a command that passes all checks, and transfers `len` of them.
+    /// The byte range of a command, if it passes all checks and transfers exactly `len` bytes.
     #[inline]
     fn plain(&self, write: bool, cdb: &[u8; 16], len: u32) -> Option<Range> {
         let (at, unit) = (&*self.attached, &*self.attached.unit);
         let &(_, refused) = PLAIN[usize::from(write)].iter().find(|(opcode, _)| *opcode == cdb[0])?;
-        // A unit of the cluster asks it before each step.
+        // A clustered LUN must check with the cluster before each step, so it never takes the fast path.
         if u128::from_le_bytes(*cdb) & refused != 0
             || !at.is_clear(write, unit.epoch())
             || unit.tie.get().is_some()
@@ -53,7 +54,7 @@ impl ItNexusLun {
         (is_all && (1..=AT_ONCE_BYTES_MAX).contains(&len)).then(|| span.bytes(unit))
     }
 
-    /// The data of a READ of which the initiator takes `len` bytes, from the unit's `device`. `lend`: a loan will do.
+    /// Tries a READ of `len` bytes from the LUN's `device` on the fast path. `lend` allows a zero-copy loan of pages.
     pub fn read_at_once(
         &self,
         now: Mono,
@@ -70,7 +71,7 @@ impl ItNexusLun {
         (may_go && unit.atomic_begun() == seen).then_some(found)
     }
 
-    /// Whether a WRITE of `data` is done.
+    /// Tries a WRITE of `data` on the fast path. Returns whether it completed.
     pub fn write_at_once(&self, device: &dyn Channel, cdb: &[u8; 16], data: &[u8]) -> bool {
         let unit = &*self.attached.unit;
         let range = u32::try_from(data.len()).ok().and_then(|len| self.plain(true, cdb, len));

@@ -1,5 +1,5 @@
-//! Commands that are atomic for all others (SBC-3 5.2 COMPARE AND WRITE, 5.10 ORWRITE; SBC-4 5.48 WRITE ATOMIC): they
-//! hold their range exclusively, and reads notice them (see [`crate::rw`]).
+//! Commands that are atomic with respect to all others (SBC-3 5.2 COMPARE AND WRITE, 5.10 ORWRITE; SBC-4 5.48 WRITE ATOMIC). They
+//! lock their range exclusively, and reads detect them (see [`crate::rw`]).
 
 use block::{Buf, Bufs, Pool};
 
@@ -59,7 +59,7 @@ fn compare_and_write(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     span.check(call.unit())?;
     let range = span.bytes(call.unit());
     let len = range.end - range.start;
-    // More data than the count says: the count is wrong (256 blocks, say, which it cannot say).
+    // There is more data than the count allows, so the count is wrong (for example 256 blocks, which the field cannot express).
     if total(&call.command.data_out) > 2 * len {
         call.transfer_len = Some(2 * len);
         return Err(Sense::field(13).into());
@@ -84,7 +84,7 @@ fn or_write(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     Ok(Atomic::job(range, fua, Then::Or(data)))
 }
 
-/// SBC-4 5.48. The ATOMIC BOUNDARY field is zero: this unit has no boundaries.
+/// SBC-4 5.48. The ATOMIC BOUNDARY field must be zero, because this LUN has no boundaries.
 fn write_atomic(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let cdb = call.cdb();
     no_protection(cdb)?;
@@ -109,7 +109,7 @@ fn write_atomic(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     Ok(Atomic::job(range, fua, Then::Write(data)))
 }
 
-/// The first `len` bytes, and the rest. A buffer that has both is divided by a copy.
+/// Splits `bufs` after `len` bytes. A buffer that spans the split is divided by copying.
 fn split(bufs: Bufs, len: u64, pool: &Pool) -> (Bufs, Bufs) {
     let (mut head, mut tail) = (Bufs::new(), Bufs::new());
     let mut left = len as usize;
@@ -131,7 +131,7 @@ fn split(bufs: Bufs, len: u64, pool: &Pool) -> (Bufs, Bufs) {
     (head, tail)
 }
 
-/// Where `a` and `b`, of one length, differ first.
+/// The offset of the first difference between `a` and `b`, which have the same length.
 pub(crate) fn first_difference(a: &[Buf], b: &[Buf]) -> Option<u64> {
     let (mut i, mut j) = (0, 0);
     let (mut at_a, mut at_b) = (0, 0);
@@ -155,7 +155,7 @@ pub(crate) fn first_difference(a: &[Buf], b: &[Buf]) -> Option<u64> {
     None
 }
 
-/// ORs `from` into `into`; both have one length.
+/// ORs `from` into `into`. Both have the same length.
 fn or_into(into: &mut [Buf], from: &[Buf]) {
     let mut source = from.iter().flat_map(|b| b.iter());
     for (target, bits) in into.iter_mut().flat_map(|b| b.iter_mut()).zip(&mut source) {
@@ -170,17 +170,17 @@ enum Then {
     },
     Or(Bufs),
     Write(Bufs),
-    /// The write is under way.
+    /// The write is in flight.
     Finish,
 }
 
-/// Holds the range, reads it where it must, writes once.
+/// Locks the range, reads it if necessary, and writes it once.
 struct Atomic {
     range: Range,
     fua: bool,
     then: Then,
     under_way: Option<AtomicWrite>,
-    /// In the place of the range, where other nodes write too.
+    /// The cluster-wide lock that replaces the local range lock if other nodes also write.
     lock: Option<Lock>,
 }
 

@@ -10,9 +10,9 @@ use crate::sense::Asc;
 pub(crate) struct Attentions(SmallVec<[Asc; 4]>);
 
 impl Attentions {
-    /// Adds a condition. A reset replaces what was established before it, but not one that tells of more (SAM-5 5.14): who
-    /// has to hear that the power was lost must not hear of a reset of the unit instead. An overflow drops the oldest that
-    /// is not a reset, since later ones tell of the present state.
+    /// Adds a condition. A reset replaces all earlier conditions, except resets of higher precedence (SAM-5 5.14): a pending
+    /// report of a power loss must not be replaced by a LUN reset. On overflow, the oldest condition that is not a reset is
+    /// dropped, because later ones describe the current state.
     pub(crate) fn raise(&mut self, asc: Asc) {
         if let Some(rank) = precedence(asc) {
             self.0.retain(|a| precedence(*a).is_some_and(|r| r < rank));
@@ -30,22 +30,22 @@ impl Attentions {
         self.0.push(asc);
     }
 
-    /// Takes the oldest.
+    /// Takes the oldest condition.
     pub(crate) fn take(&mut self) -> Option<Asc> {
         if self.0.is_empty() { None } else { Some(self.0.remove(0)) }
     }
 
-    /// Takes the oldest where it tells of a reset: that comes before everything else (SAM-5 5.3.3).
+    /// Takes the oldest condition if it is a reset, which takes priority over everything else (SAM-5 5.3.3).
     pub(crate) fn take_reset(&mut self) -> Option<Asc> {
         self.first().filter(|&a| is_reset(a)).and_then(|_| self.take())
     }
 
-    /// Takes back a condition that has been reported by other means.
+    /// Removes a condition that has been reported by other means.
     pub(crate) fn withdraw(&mut self, asc: Asc) {
         self.0.retain(|a| *a != asc);
     }
 
-    /// The oldest.
+    /// The oldest condition.
     pub(crate) fn first(&self) -> Option<Asc> {
         self.0.first().copied()
     }

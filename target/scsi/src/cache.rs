@@ -20,7 +20,7 @@ const fn entry(
     Entry { opcode, service_action: None, name, usage, access, needs: READS, seconds: 60, handler }
 }
 
-/// This module's commands. SYNC_NV, which is obsolete, is taken and ignored.
+/// This module's commands. The obsolete SYNC_NV bit is accepted and ignored.
 pub(crate) const COMMANDS: &[Entry] = &[
     entry(
         0x34,
@@ -86,11 +86,11 @@ impl Synchronize {
     }
 }
 
-/// Bytes that one PRE-FETCH brings into the cache at most.
+/// Maximum number of bytes that one PRE-FETCH loads into the cache.
 const PREFETCH_MAX: u64 = 16 << 20;
 const PIECE: u64 = 1 << 20;
 
-/// CONDITION MET where all blocks were fetched, GOOD where only some were.
+/// Returns CONDITION MET if all blocks are fetched, and GOOD if only some are.
 fn prefetch(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let mut span = Span::of(call.cdb());
     span.check(call.unit())?;
@@ -104,7 +104,7 @@ fn prefetch(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     Ok(Outcome::Job(Box::new(Prefetch { left: Range { start: all.start, end }, status, immediate })))
 }
 
-/// Reads what the device then has in its cache, and forgets it.
+/// Reads the range so that the device caches it, and discards the data.
 struct Prefetch {
     left: Range,
     status: Status,

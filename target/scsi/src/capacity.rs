@@ -40,7 +40,7 @@ fn read_capacity_10(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     check_pmi(flag(cdb, 8, 0), u64::from(be32(cdb, 2)))?;
     let last = call.unit().blocks().saturating_sub(1);
     let mut b = Builder::default();
-    // A unit that is larger says so: use READ CAPACITY(16).
+    // For a larger LUN, the maximum value tells the initiator to use READ CAPACITY(16).
     b.u32(u32::try_from(last).unwrap_or(u32::MAX));
     b.u32(1 << call.unit().shift);
     Ok(Outcome::Data { bytes: b.0, allocation_len: 8 })

@@ -1,5 +1,5 @@
-//! Big-endian fields of CDBs and parameter lists. A field beyond the end reads as zeroes: the dispatcher has checked the
-//! length of the CDB, and whoever reads a parameter list checks the lengths that it declares.
+//! Big-endian fields of CDBs and parameter lists. A field beyond the end reads as zeroes. That is safe because the dispatcher has
+//! checked the CDB's length, and each parser of a parameter list checks the lengths that it declares.
 
 /// The byte at `at`.
 pub(crate) fn u8_at(b: &[u8], at: usize) -> u8 {
@@ -36,7 +36,7 @@ pub(crate) fn flag(b: &[u8], at: usize, bit: u8) -> bool {
     u8_at(b, at) & (1 << bit) != 0
 }
 
-/// Parameter data as it is built: lengths are patched in when they are known.
+/// Builds parameter data. Length fields are patched once they are known.
 #[derive(Debug, Default)]
 pub(crate) struct Builder(pub(crate) Vec<u8>);
 
@@ -59,19 +59,20 @@ impl Builder {
     pub(crate) fn zeroes(&mut self, n: usize) {
         self.0.resize(self.0.len() + n, 0);
     }
-    /// `text` in a field of `n` bytes, padded with spaces; what is not printable ASCII becomes a space (SPC-4 4.4.1).
+    /// Appends `text` as a field of `n` bytes, padded with spaces. Anything that is not printable ASCII becomes a space (SPC-4
+    /// 4.4.1).
     pub(crate) fn ascii(&mut self, text: &str, n: usize) {
         let clean = |b: u8| if (0x20..0x7f).contains(&b) { b } else { b' ' };
         self.0.extend(text.bytes().map(clean).chain(std::iter::repeat(b' ')).take(n));
     }
-    /// Puts the number of bytes that follow the 16-bit field at `at` into it.
+    /// Sets the 16-bit field at `at` to the number of bytes that follow it.
     pub(crate) fn patch_len16(&mut self, at: usize) {
         let n = u16::try_from(self.0.len().saturating_sub(at + 2)).unwrap_or(u16::MAX);
         if let Some(f) = self.0.get_mut(at..at + 2) {
             f.copy_from_slice(&n.to_be_bytes());
         }
     }
-    /// Puts the number of bytes that follow the 32-bit field at `at` into it.
+    /// Sets the 32-bit field at `at` to the number of bytes that follow it.
     pub(crate) fn patch_len32(&mut self, at: usize) {
         let n = u32::try_from(self.0.len().saturating_sub(at + 4)).unwrap_or(u32::MAX);
         if let Some(f) = self.0.get_mut(at..at + 4) {

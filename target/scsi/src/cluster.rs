@@ -1,4 +1,4 @@
-//! A unit whose memory is a cluster's: what it asks of that cluster, and what it is told by it.
+//! A clustered LUN, whose state the cluster persists: its requests to the cluster, and the cluster's calls into it.
 //!
 //! ```text
 //!   task ── Wish ──▶ Cluster ── one order ──▶ every node that serves the unit: LogicalUnit::install, hold, ...
@@ -6,7 +6,7 @@
 //!     └───────────────── Verdict ◀── done by all of them, and durable
 //! ```
 //!
-//! While [`Cluster::serves`] says no, no task of the unit takes a step: nothing is changed, and nothing answered.
+//! While [`Cluster::serves`] returns false, no task of the LUN advances, so nothing is changed and no reply is sent.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -23,84 +23,84 @@ use crate::{Input, LogicalUnit, LuConfig, NexusId, Step, StepContext, Waker};
 
 pub use crate::reservation::agreed::{Cause, Proposal, REGISTRATIONS_MAX, Registry, Reserver};
 
-/// Between two looks of a task whether its unit is served again, and before it repeats a wish.
+/// The interval at which a task polls whether its LUN is served again, and the delay before it retries a request.
 pub(crate) const PAUSE: Duration = Duration::from_millis(5);
 
-/// The cluster, as one of its units sees it. Both calls come from any thread, and wait for nothing.
+/// The cluster, as one of its LUNs sees it. Both methods can be called from any thread, and never block.
 pub trait Cluster: Send + Sync + std::fmt::Debug {
-    /// Whether this node has the unit's memory, and may act at this moment.
+    /// Whether this node has the LUN's state and currently holds a valid lease.
     fn serves(&self) -> bool;
-    /// Takes a wish. Its [`Answer`] is called once.
+    /// Submits a request. Its [`Answer`] is called once.
     fn ask(&self, wish: Wish);
 }
 
-/// What became of a wish.
+/// The result of a request to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// All nodes go by it, and no crash takes it back.
+    /// All nodes have applied the request, and it survives any crash.
     Agreed,
-    /// Another one came first, or the unit is not served here.
+    /// Another request came first, or the LUN is not served here. The request can be retried.
     Again,
-    /// The cluster has no room for it.
+    /// The cluster has no capacity for the request.
     Full,
 }
 
-/// Is told a verdict.
+/// Callback that receives a verdict.
 pub type Answer = Box<dyn FnOnce(Verdict) + Send>;
 
-/// What a unit asks of its cluster.
+/// A LUN's request to its cluster.
 pub enum Wish {
-    /// Other reservations.
+    /// Change the reservations.
     Reserve(Proposal, Answer),
-    /// Remember [`LogicalUnit::settings`].
+    /// Persist [`LogicalUnit::settings`].
     Keep(Answer),
-    /// The unit was reset here: other nodes do the same.
+    /// The LUN was reset on this node, and the other nodes must reset it too.
     Reset(Answer),
-    /// Its task set was cleared here: other nodes do the same.
+    /// The task set was cleared on this node, and the other nodes must clear it too.
     Clear(Answer),
-    /// No node is to write to these bytes, but the task that asks, until [`Wish::Unlock`] of that number.
+    /// Lock this byte range for the requesting task on all nodes, until [`Wish::Unlock`] with the same number.
     Lock(u64, std::ops::Range<u64>, Answer),
-    /// The end of it, granted or not.
+    /// Release a lock, whether or not it was granted.
     Unlock(u64),
-    /// [`LogicalUnit::path`] may be another one, or a nexus is gone.
+    /// [`LogicalUnit::path`] may have changed, or a nexus was lost.
     Look,
-    /// The device was taken from this node: its sessions are to end without a word.
+    /// The device was taken away from this node: drop the LUN's sessions without any response.
     Cut,
 }
 
-/// What initiators have made of a unit, beside reservations.
+/// The LUN state that initiators have changed, apart from reservations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// Mode parameters, where MODE SELECT made them differ from what is configured.
+    /// Mode parameters. Each is set only if MODE SELECT changed it from the configured value.
     write_cache: Option<bool>,
     swp: Option<bool>,
     descriptor_sense: Option<bool>,
-    /// A sanitize or format operation that has not ended.
+    /// An unfinished sanitize or format operation.
     interrupted: Option<Interrupted>,
 }
 
-/// This node's way to a unit.
+/// One node's path to a LUN.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Path {
-    /// Its portal groups.
+    /// The node's portal groups.
     pub groups: Vec<u16>,
-    /// Its device takes requests.
+    /// Whether the node's device accepts requests.
     pub is_usable: bool,
 }
 
-/// What a unit has of its cluster.
+/// A LUN's link to its cluster.
 #[derive(Debug)]
 pub(crate) struct Tie {
     pub(crate) cluster: Box<dyn Cluster>,
-    /// Other nodes serve it at the same time.
+    /// Whether other nodes serve the LUN at the same time.
     pub(crate) is_shared: bool,
     is_usable: AtomicBool,
     locks: AtomicU64,
 }
 
 impl Tie {
-    /// Asks for a task, which is woken by the verdict.
+    /// Submits a request for a task, which the verdict wakes.
     pub(crate) fn ask(&self, cx: &StepContext<'_>, wish: impl FnOnce(Answer) -> Wish) -> Asked {
         let (asked, wake) = (Asked::default(), (cx.waker)());
         let told = Arc::clone(&asked.0);
@@ -119,7 +119,7 @@ impl Tie {
     }
 }
 
-/// A wish on its way.
+/// A pending request to the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Asked(Arc<OnceLock<Verdict>>);
 
@@ -129,19 +129,19 @@ impl Asked {
     }
 }
 
-/// What a task waits for beside its own business.
+/// A cluster event that a task waits for, outside its own state machine.
 #[derive(Debug)]
 pub(crate) enum Tether {
-    /// That the unit is served again: then it goes on with this.
+    /// Waits until the LUN is served again, and then continues with this input.
     Parked(Input),
-    /// That the cluster has what it wanted persisted; none: that is to be asked for again.
+    /// Waits until the cluster has persisted the task's change. `None` means that the request must be retried.
     Kept(Option<Asked>),
-    /// The end of its session.
+    /// Waits for the session to be dropped.
     Cut,
 }
 
 impl Tether {
-    /// What the task is to be stepped with, or what it does instead.
+    /// Returns the input to step the task with, or the step to take instead.
     pub(crate) fn before(
         tether: &mut Option<Box<Tether>>,
         tie: &Tie,
@@ -165,7 +165,8 @@ impl Tether {
         }
         match &input {
             Input::Io { result: Ok(()), .. } => tie.set_usable(true),
-            // Beside another path that is said. With none, the unit is about to be another node's, and an error would end its use.
+            // If another path exists, report the error. Otherwise the LUN is about to fail over, and an error would make the
+            // initiator stop using it.
             Input::Io { result: Err(e), .. } if e.kind == IoErrorKind::Fenced => {
                 if !tie.is_shared {
                     tie.cluster.ask(Wish::Cut);
@@ -178,7 +179,7 @@ impl Tether {
         Ok(input)
     }
 
-    /// In the place of [`Step::Persist`].
+    /// Replaces [`Step::Persist`] for a clustered LUN.
     pub(crate) fn keep(tether: &mut Option<Box<Tether>>, tie: &Tie, cx: &StepContext<'_>) -> Step {
         Tether::Kept(Some(tie.ask(cx, Wish::Keep))).stay(tether, Step::Wait)
     }
@@ -189,12 +190,12 @@ impl Tether {
     }
 }
 
-/// The task comes back in a moment.
+/// Makes the task retry after a short pause.
 pub(crate) fn again(cx: &StepContext<'_>) -> Step {
     Step::Pause(cx.now + PAUSE)
 }
 
-/// Bytes of a shared unit that a task has for itself on all nodes, or waits for.
+/// A task's cluster-wide exclusive lock on a byte range of a shared LUN, granted or pending.
 #[derive(Debug)]
 pub(crate) struct Lock {
     unit: Arc<LogicalUnit>,
@@ -203,7 +204,7 @@ pub(crate) struct Lock {
 }
 
 impl Lock {
-    /// None where no other node serves the unit.
+    /// Requests the lock. Returns `None` if the LUN is not shared with other nodes.
     pub(crate) fn ask(unit: &Arc<LogicalUnit>, cx: &StepContext<'_>, range: Range) -> Option<Lock> {
         let tie = unit.tie.get().filter(|tie| tie.is_shared)?;
         let number = tie.locks.fetch_add(1, Ordering::Relaxed);
@@ -218,7 +219,7 @@ impl Drop for Lock {
     }
 }
 
-/// Bytes that no task of this node writes to, and that are read again where a read overlapped with it in time.
+/// A guard on a byte range. No task of this node writes to the range, and reads that overlap the guard in time are repeated.
 #[derive(Debug)]
 pub struct Hold {
     unit: Arc<LogicalUnit>,
@@ -233,7 +234,7 @@ impl Drop for Hold {
 }
 
 impl LogicalUnit {
-    /// Makes a new unit the cluster's. `is_shared`: other nodes serve it at the same time.
+    /// Connects a new LUN to the cluster. `is_shared` means that other nodes serve it at the same time.
     pub fn tie(&self, cluster: Box<dyn Cluster>, is_shared: bool) {
         self.tie.get_or_init(|| Tie { cluster, is_shared, is_usable: true.into(), locks: 0.into() });
         let state = &mut *self.lock();
@@ -243,17 +244,17 @@ impl LogicalUnit {
         state.reservations.lock().tie();
     }
 
-    /// Whether its commands are carried out at this moment.
+    /// Whether the LUN's commands are currently executed.
     pub fn is_served(&self) -> bool {
         self.tie.get().is_none_or(|tie| tie.cluster.serves())
     }
 
-    /// Hands a wish to the unit's cluster; false where it has none.
+    /// Submits a request to the LUN's cluster. Returns false if the LUN is not clustered.
     pub fn ask(&self, wish: Wish) -> bool {
         self.tie.get().map(|tie| tie.cluster.ask(wish)).is_some()
     }
 
-    /// What is to be remembered of it beside reservations.
+    /// The state to persist, apart from reservations.
     pub fn settings(&self) -> Settings {
         let state = self.lock();
         let differs =
@@ -266,7 +267,8 @@ impl LogicalUnit {
         }
     }
 
-    /// Takes over what another node has left, before the first command. `place` tells this node's ports from those of others.
+    /// Adopts the state that another node left, before the first command. `place` is this node's index, which distinguishes its
+    /// ports from those of other nodes.
     pub fn adopt(&self, settings: Settings, place: u16) {
         let mut state = self.lock();
         state.defaults.place = place;
@@ -285,19 +287,19 @@ impl LogicalUnit {
         self.moved();
     }
 
-    /// Its device was opened anew.
+    /// Reports that the LUN's device was reopened.
     pub fn renewed(&self) {
         self.tie.get().into_iter().for_each(|tie| tie.set_usable(true));
     }
 
-    /// How this node reaches it.
+    /// This node's path to the LUN.
     pub fn path(&self) -> Path {
         let is_usable = self.tie.get().is_none_or(|tie| tie.is_usable.load(Ordering::Acquire));
         let state = self.lock();
         Path { groups: state.alua.groups(), is_usable: is_usable && state.loaded().is_ok() }
     }
 
-    /// How all nodes reach it, by their places. Initiators hear of a change.
+    /// Sets the paths of all nodes, ordered by node index. A change raises a unit attention.
     pub fn set_paths(&self, paths: &[Path]) {
         let numbered = (0..).zip(paths).flat_map(|(place, path)| {
             path.groups.iter().map(move |&group| (crate::config::port_number(place, group), path.is_usable))
@@ -312,12 +314,13 @@ impl LogicalUnit {
         }
     }
 
-    /// Whether that nexus is there.
+    /// Whether the nexus is attached.
     pub fn knows(&self, nexus: NexusId) -> bool {
         self.lock().nexuses.contains_key(&nexus)
     }
 
-    /// Holds bytes for an atomic write of any node. False: writes are under way there, and `waker` is called at their end.
+    /// Locks a byte range for an atomic write on any node. If the flag is false, writes are in flight in the range, and `waker`
+    /// is called when they end.
     pub fn hold(self: &Arc<Self>, bytes: std::ops::Range<u64>, waker: &dyn Fn() -> Waker) -> (Hold, bool) {
         let _atomic = self.atomic_write();
         let (ticket, is_held) =

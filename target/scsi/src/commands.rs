@@ -1,8 +1,8 @@
-//! The tables of all modules with commands.
+//! Collects the command tables of all modules.
 
 use crate::opcodes::Entry;
 
-/// All of them.
+/// The command table of each module.
 pub(crate) const TABLES: &[&[Entry]] = &[
     crate::primary::COMMANDS,
     crate::inquiry::COMMANDS,

@@ -1,4 +1,4 @@
-//! What a logical unit is configured to be, and how that may change while it runs.
+//! The configuration of a logical unit, and the changes that it allows at runtime.
 
 use crate::mode_pages::{self, PAGES_BY_HAND_MAX};
 
@@ -12,7 +12,7 @@ pub enum LuKind {
     Controller,
 }
 
-/// A mode page given by hand (tgt's `mode_page`): code, subpage and the bytes after the page header.
+/// A manually configured mode page (tgt's `mode_page`): the page code, the subpage code, and the bytes after the page header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ModePage {
     /// PAGE CODE.
@@ -23,8 +23,8 @@ pub struct ModePage {
     pub data: Vec<u8>,
 }
 
-/// Characters of a serial number, and of what identifies a unit beside its vendor. Both pages have room for more (SPC-4 7.8);
-/// initiators have not.
+/// Maximum length of a serial number, and of the vendor-specific part of a LUN's identifier. Both pages allow more (SPC-4 7.8),
+/// but initiators do not.
 pub const IDENTITY_MAX: usize = 128;
 
 /// Identity and behaviour of a logical unit.
@@ -42,19 +42,20 @@ pub struct LuConfig {
     pub serial: String,
     /// Vendor-specific part of the T10 vendor id designator, at most [`IDENTITY_MAX`] characters.
     pub scsi_id: String,
-    /// NAA designator, 16 bytes beginning with 3 or 6 (SPC-4 7.8.6.6); unique in the world.
+    /// Globally unique NAA designator: 16 bytes beginning with 3 or 6 (SPC-4 7.8.6.6).
     pub naa: [u8; 16],
-    /// It is not told as a SCSI name string as well. Linux prefers that one, in capitals, and so has another wwid than for LIO's or tgt's unit.
+    /// Do not also report the NAA designator as a SCSI name string. Linux prefers that string, which is in capitals, and would
+    /// get a different WWID than for the same LUN on LIO or tgt.
     pub naa_alone: bool,
     /// EUI-64 designator.
     pub eui64: Option<[u8; 8]>,
-    /// Bytes of a logical block, a power of two from 512 to 65536. A controller has none.
+    /// The logical block size in bytes, a power of two from 512 to 65536. A controller has none.
     pub block_bytes: u32,
     /// Logical blocks per physical block exponent; None takes it from the device.
     pub lbppbe: Option<u8>,
     /// Lowest aligned logical block address.
     pub la_lba: u16,
-    /// Optimal transfer length granularity, blocks; 0 where none is reported.
+    /// Optimal transfer length granularity in blocks, or 0 if none is specified.
     pub optimal_transfer_granularity: u16,
     /// Optimal transfer length, blocks; 0 takes it from the device.
     pub optimal_transfer_len: u32,
@@ -64,11 +65,11 @@ pub struct LuConfig {
     pub thin: bool,
     /// The medium can be ejected.
     pub removable: bool,
-    /// The unit takes commands.
+    /// The LUN accepts commands.
     pub online: bool,
     /// Writes are refused.
     pub read_only: bool,
-    /// The device behind it takes none at the moment.
+    /// The backing device currently accepts no writes.
     pub is_protected: bool,
     /// Software write protect (Control mode page SWP).
     pub swp: bool,
@@ -76,13 +77,13 @@ pub struct LuConfig {
     pub descriptor_sense: bool,
     /// The volatile write cache is used (Caching mode page WCE).
     pub write_cache: bool,
-    /// Mode pages given by hand.
+    /// Manually configured mode pages.
     pub mode_pages: Vec<ModePage>,
-    /// Other nodes serve the disk at the same time: commands are unknown that leave something of which these would not hear.
+    /// Other nodes serve the disk at the same time. Commands whose effects those nodes would not see are unsupported.
     pub at_once: bool,
-    /// Its memory is a cluster's ([`crate::LogicalUnit::tie`]).
+    /// The cluster persists the LUN's state ([`crate::LogicalUnit::tie`]).
     pub is_tied: bool,
-    /// Which of these nodes this one is, from 0: its ports have numbers of their own.
+    /// This node's index among the serving nodes, from 0. It gives the node's ports their own numbers.
     pub place: u16,
 }
 
@@ -120,7 +121,7 @@ impl Default for LuConfig {
     }
 }
 
-/// What changes of a unit that runs; None leaves a parameter as it is.
+/// A change to a running LUN. `None` leaves a parameter unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LuChange {
     /// T10 VENDOR IDENTIFICATION.
@@ -135,7 +136,7 @@ pub struct LuChange {
     pub scsi_id: Option<String>,
     /// NAA designator.
     pub naa: Option<[u8; 16]>,
-    /// It is not told as a SCSI name string as well.
+    /// Do not also report the NAA designator as a SCSI name string.
     pub naa_alone: Option<bool>,
     /// Logical blocks per physical block exponent.
     pub lbppbe: Option<u8>,
@@ -155,7 +156,7 @@ pub struct LuChange {
     pub online: Option<bool>,
     /// Read-only.
     pub read_only: Option<bool>,
-    /// The device behind it takes no writes.
+    /// The backing device accepts no writes.
     pub is_protected: Option<bool>,
     /// Software write protect.
     pub swp: Option<bool>,
@@ -167,7 +168,7 @@ pub struct LuChange {
     pub mode_page: Option<ModePage>,
     /// Other nodes serve the disk at the same time.
     pub at_once: Option<bool>,
-    /// Which of these nodes this one is.
+    /// This node's index among the serving nodes.
     pub place: Option<u16>,
 }
 
@@ -177,24 +178,24 @@ pub enum ConfigError {
     /// A text does not fit its field.
     #[error("{field} has at most {max} characters of printable ASCII, not {got:?}")]
     Text {
-        /// Which.
+        /// The field's name.
         field: &'static str,
-        /// Characters that fit.
+        /// The maximum number of characters.
         max: usize,
-        /// What was given.
+        /// The given value.
         got: String,
     },
     /// A number is out of its range.
     #[error("{field} must be {expected}, not {got}")]
     Number {
-        /// Which.
+        /// The field's name.
         field: &'static str,
-        /// What would be right.
+        /// What was expected.
         expected: &'static str,
-        /// What was given.
+        /// The given value.
         got: u64,
     },
-    /// The device cannot do it.
+    /// The device does not support the setting.
     #[error("{0}")]
     Device(&'static str),
     /// A mode page that cannot be set.
@@ -204,10 +205,10 @@ pub enum ConfigError {
         page: u8,
         /// SUBPAGE CODE.
         subpage: u8,
-        /// Why.
+        /// The reason.
         why: &'static str,
     },
-    /// State that was kept cannot be read.
+    /// The persisted state cannot be parsed.
     #[error("the unit's persistent state cannot be read: {0}")]
     State(String),
 }
@@ -219,19 +220,19 @@ fn text(field: &'static str, value: &str, max: usize) -> Result<(), ConfigError>
     Err(ConfigError::Text { field, max, got: value.to_owned() })
 }
 
-/// See [`LuConfig::port_number`].
+/// Implements [`LuConfig::port_number`] for any node index.
 pub(crate) fn port_number(place: u16, portal_group: u16) -> u16 {
     portal_group ^ place.reverse_bits()
 }
 
 impl LuConfig {
-    /// The number by which initiators know a portal group: a target port, and a target port group. Two nodes that serve one disk have
-    /// different ones, though both call their first portal group 1.
+    /// The number by which initiators know a portal group, both as a target port and as a target port group. Two nodes that serve
+    /// one disk use different numbers, although both call their first portal group 1.
     pub(crate) fn port_number(&self, portal_group: u16) -> u16 {
         port_number(self.place, portal_group)
     }
 
-    /// Whether other nodes write to the disk, and no lock or reservation reaches them.
+    /// Whether other nodes write to the disk without sharing its locks and reservations.
     pub(crate) fn is_out_of_touch(&self) -> bool {
         self.at_once && !self.is_tied
     }
@@ -265,7 +266,7 @@ impl LuConfig {
         number("la_lba", "0 to 16383", u64::from(self.la_lba), self.la_lba < 1 << 14)
     }
 
-    /// Takes over what `change` gives. Nothing is changed where the outcome would not be valid.
+    /// Applies `change`. If the result would be invalid, nothing is changed.
     pub fn apply(&mut self, change: &LuChange) -> Result<(), ConfigError> {
         let mut new = self.clone();
         macro_rules! take {

@@ -41,7 +41,7 @@ pub(crate) const COMMANDS: &[Entry] = &[
     },
 ];
 
-/// The one diagnostic page: which there are (SPC-4 7.2.2).
+/// Returns the only diagnostic page, which lists the supported pages (SPC-4 7.2.2).
 fn receive(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let cdb = call.cdb();
     if flag(cdb, 1, 0) && u8_at(cdb, 2) != 0 {
@@ -81,7 +81,7 @@ fn send(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     Ok(Outcome::Good)
 }
 
-/// The default self-test: the first block can be read, and the cache can be put on the medium.
+/// The default self-test: reads the first block, and flushes the cache.
 struct SelfTest;
 
 impl Job for SelfTest {
@@ -114,7 +114,7 @@ fn log_sense(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
         return Err(Sense::field_bit(1, 0).into());
     }
     let (page, subpage, pointer) = (u8_at(cdb, 2) & 0x3f, u8_at(cdb, 3), be16(cdb, 5));
-    // The values of every PC are the same: nothing is counted.
+    // All PC values give the same data, because nothing is counted.
     let mut b = Builder::default();
     b.u8(page | if subpage != 0 { 0x40 } else { 0 });
     b.u8(subpage);

@@ -1,10 +1,12 @@
-//! Failures to put data on the medium, and who hears of them.
+//! Tracks failures to write data to stable storage, and which initiators have been told about them.
 //!
-//! A device that fails to write its cache back may forget what it could not write, and then have nothing to write: the next
-//! flush succeeds (Linux reports an error of write-back once). The data of every nexus are concerned, so every nexus
-//! hears of it with each flush of its own that began before it was told, and with it nobody takes GOOD for data that are
-//! gone: of several flushes at a time, each may speak for another program. A nexus that went away hears of it when its
-//! initiator port comes back, and hears again of what it was told last, unless it is sure to have got the answer.
+//! A device that fails to write back its cache may discard the data, so that the next flush has nothing to write and succeeds
+//! (Linux reports a writeback error only once). The lost data could belong to any nexus. So for every nexus, each flush that
+//! began before the nexus was told of the failure fails, and nobody gets GOOD for lost data. All such flushes fail because
+//! concurrent ones may come from different programs.
+//!
+//! A nexus that has disconnected is told when its initiator port returns. It is also told the last failure again, unless it is
+//! certain to have received that reply.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -15,10 +17,10 @@ use block::{IoError, IoErrorKind};
 use crate::nexus::Attached;
 use crate::{InitiatorPort, Input, IoOp, Step};
 
-/// Flushes that an initiator can send before it has an answer: the window of a session (RFC 7143 4.2.2.1).
+/// The number of flushes that an initiator can send before it receives a reply: a session's command window (RFC 7143 4.2.2.1).
 const UNHEARD_FLUSHES_MAX: u32 = COMMANDS_PER_SESSION_MAX + IMMEDIATE_COMMANDS_PER_SESSION_MAX;
 
-/// Failures of a unit so far.
+/// The number of failures on a LUN so far.
 #[derive(Debug, Default)]
 pub(crate) struct Failures(AtomicU64);
 
@@ -27,29 +29,29 @@ impl Failures {
         self.0.load(Ordering::Acquire)
     }
 
-    /// One more; the count with it.
+    /// Counts a failure, and returns the new total.
     pub(crate) fn add(&self) -> u64 {
         self.0.fetch_add(1, Ordering::AcqRel) + 1
     }
 }
 
-/// Of how many failures a nexus was told.
+/// How many failures have been reported to a nexus.
 #[derive(Debug)]
 pub(crate) struct Telling {
     told: AtomicU64,
-    /// Of how many it was told by answers that have arrived.
+    /// How many of them were reported in replies that are known to have arrived.
     heard: AtomicU64,
-    /// Flushes that began since it was told last.
+    /// The number of flushes that began since the last report.
     flushes: AtomicU32,
 }
 
 impl Telling {
-    /// An initiator port comes that has heard of so many.
+    /// Creates the state for an initiator port that already knows of `heard` failures.
     pub(crate) fn new(heard: u64) -> Self {
         Telling { told: AtomicU64::new(heard), heard: AtomicU64::new(heard), flushes: AtomicU32::new(0) }
     }
 
-    /// A flush begins: of so many failures the nexus has been told.
+    /// Records the start of a flush. Returns the number of failures reported to the nexus so far.
     fn flush(&self) -> u64 {
         let told = self.told.load(Ordering::Acquire);
         if self.heard.load(Ordering::Relaxed) != told
@@ -66,15 +68,15 @@ impl Telling {
         }
     }
 
-    /// Tells of the newest of `count` failures. It is that of a write, which speaks for its own blocks: who has not heard of
-    /// earlier ones still has to.
+    /// Reports only the newest of `count` failures. It is a write's failure, which covers only that write's blocks, so unreported
+    /// earlier failures stay unreported.
     fn tell_of_one(&self, count: u64) {
         if self.told.load(Ordering::Acquire) == count - 1 {
             self.tell(count);
         }
     }
 
-    /// All answers so far have arrived.
+    /// Records that all replies so far have arrived.
     pub(crate) fn arrived(&self) {
         self.heard.store(self.told.load(Ordering::Acquire), Ordering::Relaxed);
     }
@@ -84,38 +86,38 @@ impl Telling {
     }
 }
 
-/// What initiator ports that went away have heard of: as many as a unit remembers registrations.
+/// How many failures each disconnected initiator port knows of. It holds as many ports as a LUN has registrations.
 #[derive(Debug, Default)]
 pub(crate) struct Heard(HashMap<InitiatorPort, u64>);
 
 impl Heard {
-    /// A nexus of `port` goes, which has heard of so many failures.
+    /// Records that a nexus of `port`, which knows of `heard` failures, has disconnected.
     pub(crate) fn leave(&mut self, port: &InitiatorPort, heard: u64) {
         if self.0.len() >= REGISTRATIONS_MAX && !self.0.contains_key(port) {
-            // Who heard of least is the one with the most to be told of: any other makes room.
+            // Evict the port that knows of the most failures, because it has the fewest left to be told.
             let Some(most) = self.0.iter().max_by_key(|e| *e.1).map(|e| e.0.clone()) else { return };
             self.0.remove(&most);
         }
         self.0.insert(port.clone(), heard);
     }
 
-    /// A nexus of `port` comes: of how many of the unit's failures it has heard.
+    /// Returns how many of the LUN's failures a new nexus of `port` already knows of.
     pub(crate) fn enter(&mut self, port: &InitiatorPort, count: u64) -> u64 {
         self.0.remove(port).unwrap_or(count)
     }
 }
 
-/// What an operation of a task puts on the medium.
+/// What a task's operation forces to stable storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Forcing {
-    /// Its own data.
+    /// The operation's own data (FUA).
     Write,
-    /// Everything. Of so many failures the nexus had been told when it began.
+    /// All data. `told` is the number of failures reported to the nexus when the flush began.
     Flush { told: u64 },
 }
 
 impl Forcing {
-    /// What a step of a task of `at` puts on the medium of the task's own unit, if anything.
+    /// What a step of a task of `at` forces to stable storage on the task's own LUN, if anything.
     pub(crate) fn of(at: &Attached, step: &Step) -> Option<Forcing> {
         match step {
             Step::Io { on: None, op: IoOp::Flush } => Some(Forcing::Flush { told: at.told.flush() }),
@@ -124,12 +126,12 @@ impl Forcing {
         }
     }
 
-    /// The operation failed, and the nexus itself does not hear of it either.
+    /// Counts a failure that is not reported even to the operation's own nexus.
     pub(crate) fn failed_unheard(self, at: &Attached) {
         at.unit.failures.add();
     }
 
-    /// Judges how the operation of `at` ended.
+    /// Accounts for the operation's result, and turns a successful flush into an error if the nexus has missed a failure.
     pub(crate) fn judge(self, at: &Attached, input: Input) -> Input {
         let Input::Io { result, bufs, extents } = input else { return input };
         let failures = &at.unit.failures;

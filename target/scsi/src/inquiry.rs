@@ -38,7 +38,7 @@ fn inquiry(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let bytes = if evpd {
         vital(unit, &state, &call.at.nexus.target, page).ok_or(Sense::field(2))?
     } else {
-        // What a changed INQUIRY would say is said here (SPC-4 6.6.1).
+        // This reply carries the changed data, so the unit attention is no longer needed (SPC-4 6.6.1).
         if let Some(entry) = state.nexuses.get_mut(&call.at.nexus.id) {
             entry.attentions.withdraw(Asc::INQUIRY_DATA_CHANGED);
         }
@@ -91,7 +91,7 @@ fn capabilities(kind: LuKind, state: &State) -> u8 {
     state.alua.tpgs(&state.config) | if kind == LuKind::Disk { THIRD_PARTY_COPY } else { 0 }
 }
 
-/// The standard data of a LUN without a unit behind it: qualifier 011b, type 1Fh (SPC-4 6.6.2).
+/// The standard data for a LUN with no logical unit: qualifier 011b, type 1Fh (SPC-4 6.6.2).
 pub(crate) fn nothing_there() -> Vec<u8> {
     let mut b = vec![0x7f, 0, 0x06, 0x02, 31, 0, 0, 0x02];
     b.resize(36, b' ');
@@ -106,7 +106,7 @@ fn pages(kind: LuKind) -> &'static [u8] {
     }
 }
 
-/// A page of vital product data, or None where there is no such page.
+/// A page of vital product data, or `None` if it does not exist.
 fn vital(unit: &LogicalUnit, state: &State, port: &TargetPort, page: u8) -> Option<Vec<u8>> {
     if !pages(unit.kind).contains(&page) {
         return None;
@@ -239,10 +239,10 @@ pub(crate) fn physical_exponent(unit: &LogicalUnit, state: &State) -> u8 {
     })
 }
 
-/// Blocks that atomic writes are multiples of, and aligned to: the physical block. 0 where any will do.
+/// The granularity and alignment of atomic writes, in blocks: the physical block. 0 if there is no constraint.
 pub(crate) fn atomic_unit(unit: &LogicalUnit, state: &State) -> u32 {
     match physical_exponent(unit, state) {
-        // A physical block larger than an atomic write's limit could not be written at all.
+        // A physical block that exceeds the atomic write limit could not be written at all.
         n @ 1..=8 => 1 << n,
         _ => 0,
     }
@@ -250,12 +250,12 @@ pub(crate) fn atomic_unit(unit: &LogicalUnit, state: &State) -> u32 {
 
 /// Block device characteristics (SBC-3 6.6.2).
 fn characteristics(unit: &LogicalUnit, state: &State, b: &mut Builder) {
-    // Of a spinning medium nothing more is known than that it spins: not reported.
+    // The speed of a rotating medium is unknown, so it is "not reported".
     let rate = state.config.rotation_rate.unwrap_or(if unit.features.rotational { 0 } else { 1 });
     b.u16(rate);
     b.u8(0);
-    // WABEREQ and WACEREQ: after SANITIZE BLOCK ERASE and CRYPTOGRAPHIC ERASE, which thin units have, blocks that were not
-    // written since read as zeroes where unmapped ones do.
+    // WABEREQ and WACEREQ: thin LUNs support SANITIZE BLOCK ERASE and CRYPTOGRAPHIC ERASE. Afterwards, unwritten blocks read as
+    // zeroes if unmapped ones do.
     b.u8(if state.config.thin && unit.features.discard_zeroes { 0x50 } else { 0 });
     b.zeroes(64 - 8);
 }
@@ -264,7 +264,7 @@ fn characteristics(unit: &LogicalUnit, state: &State, b: &mut Builder) {
 fn provisioning(unit: &LogicalUnit, state: &State, b: &mut Builder) {
     b.u8(0); // THRESHOLD EXPONENT
     if state.config.thin {
-        // LBPU; where what is unmapped reads as zeroes also LBPWS, LBPWS10, LBPRZ.
+        // LBPU, plus LBPWS, LBPWS10 and LBPRZ if unmapped blocks read as zeroes.
         b.u8(if unit.features.discard_zeroes { 0xe4 } else { 0x80 });
         b.u8(0x02); // PROVISIONING TYPE: thin
     } else {

@@ -1,4 +1,4 @@
-//! What an initiator sends.
+//! The PDUs that an initiator sends.
 
 use super::wire::{Reader, Writer};
 use super::{Bhs, LoginStage, LogoutReason, Opcode, PduError, SnackType, Tag, TaskAttribute, TmfFunction};
@@ -22,7 +22,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// Reads a header that came from an initiator.
+    /// Parses a header from an initiator.
     #[inline]
     pub fn parse(bhs: &Bhs) -> Result<Request, PduError> {
         let r = Reader::new(bhs)?;
@@ -42,7 +42,7 @@ impl Request {
         }
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         match self {
             Request::NopOut(p) => p.encode(out),
@@ -56,7 +56,7 @@ impl Request {
         }
     }
 
-    /// Its opcode.
+    /// The PDU's opcode.
     pub fn opcode(&self) -> Opcode {
         match self {
             Request::NopOut(_) => Opcode::NopOut,
@@ -74,13 +74,13 @@ impl Request {
 /// NOP-Out (RFC 7143 11.18).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NopOut {
-    /// Delivered at once, CmdSN not consumed.
+    /// Immediate delivery, which does not consume a CmdSN.
     pub immediate: bool,
-    /// LUN field; that of the NOP-In that it answers.
+    /// The LUN field, copied from the NOP-In that this PDU answers.
     pub lun: u64,
-    /// Reserved where no answer is wanted.
+    /// Initiator task tag. Reserved if no reply is wanted.
     pub itt: Tag,
-    /// Reserved where this is not the answer to a NOP-In.
+    /// Target transfer tag. Reserved unless this PDU answers a NOP-In.
     pub ttt: Tag,
     /// CmdSN.
     pub cmd_sn: Serial,
@@ -108,7 +108,7 @@ impl NopOut {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         Writer::new(out, Opcode::NopOut, FINAL)
             .immediate(self.immediate)
@@ -124,13 +124,13 @@ impl NopOut {
 /// SCSI Command (RFC 7143 11.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScsiCommand {
-    /// Delivered at once, CmdSN not consumed.
+    /// Immediate delivery, which does not consume a CmdSN.
     pub immediate: bool,
     /// No unsolicited Data-Out follows.
     pub final_: bool,
-    /// The command is expected to bring data in.
+    /// The command is expected to read data (R).
     pub read: bool,
-    /// The command is expected to take data out.
+    /// The command is expected to write data (W).
     pub write: bool,
     /// Task attribute.
     pub attribute: TaskAttribute,
@@ -140,7 +140,7 @@ pub struct ScsiCommand {
     pub lun: u64,
     /// Initiator task tag.
     pub itt: Tag,
-    /// Expected Data Transfer Length; of a bidirectional command, that of its write.
+    /// Expected Data Transfer Length. For a bidirectional command, this is the write length.
     pub expected_len: u32,
     /// CmdSN.
     pub cmd_sn: Serial,
@@ -191,7 +191,7 @@ impl ScsiCommand {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         debug_assert!(self.ahs_len.is_multiple_of(4) && self.ahs_len <= 1020);
         let flags =
@@ -213,15 +213,15 @@ impl ScsiCommand {
 /// Task Management Function Request (RFC 7143 11.5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TmfRequest {
-    /// Delivered at once, CmdSN not consumed.
+    /// Immediate delivery, which does not consume a CmdSN.
     pub immediate: bool,
-    /// What to do.
+    /// The requested function.
     pub function: TmfFunction,
     /// LUN field.
     pub lun: u64,
     /// Initiator task tag of this request.
     pub itt: Tag,
-    /// The task that it is about, or reserved.
+    /// The tag of the referenced task, or reserved.
     pub ref_itt: Tag,
     /// CmdSN.
     pub cmd_sn: Serial,
@@ -229,7 +229,7 @@ pub struct TmfRequest {
     pub exp_stat_sn: Serial,
     /// CmdSN of the task to abort.
     pub ref_cmd_sn: Serial,
-    /// Of a task to reassign: the next DataSN (or R2TSN) that is expected.
+    /// For TASK REASSIGN, the next expected DataSN (or R2TSN).
     pub exp_data_sn: Serial,
 }
 
@@ -254,7 +254,7 @@ impl TmfRequest {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         Writer::new(out, Opcode::TmfRequest, FINAL | (self.function.code() & 0x7f))
             .immediate(self.immediate)
@@ -271,11 +271,11 @@ impl TmfRequest {
 /// Login Request (RFC 7143 11.12). It is always immediate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoginRequest {
-    /// The text goes on in the next Login Request (C).
+    /// The text continues in the next Login Request (C).
     pub continues: bool,
     /// Current stage (CSG).
     pub stage: LoginStage,
-    /// The stage to go to (T and NSG).
+    /// The requested next stage (T and NSG).
     pub transit: Option<LoginStage>,
     /// Highest version.
     pub version_max: u8,
@@ -316,7 +316,7 @@ impl LoginRequest {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         let w = Writer::new(out, Opcode::LoginRequest, stage_bits(self.stage, self.transit, self.continues))
             .immediate(true)
@@ -335,17 +335,17 @@ impl LoginRequest {
 /// Text Request (RFC 7143 11.10).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TextRequest {
-    /// Delivered at once, CmdSN not consumed.
+    /// Immediate delivery, which does not consume a CmdSN.
     pub immediate: bool,
-    /// The initiator has no more to say.
+    /// The initiator has nothing more to send (F).
     pub final_: bool,
-    /// The text goes on in the next Text Request (C).
+    /// The text continues in the next Text Request (C).
     pub continues: bool,
-    /// LUN field, of the answer that this goes on after.
+    /// The LUN field, copied from the response that this request follows.
     pub lun: u64,
     /// Initiator task tag.
     pub itt: Tag,
-    /// Reserved in the first request of an exchange; then as the target gave it.
+    /// Target transfer tag. Reserved in the first request of an exchange, and copied from the target's response afterwards.
     pub ttt: Tag,
     /// CmdSN.
     pub cmd_sn: Serial,
@@ -378,7 +378,7 @@ impl TextRequest {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         Writer::new(out, Opcode::TextRequest, bit(self.final_, FINAL) | bit(self.continues, CONTINUE))
             .immediate(self.immediate)
@@ -404,9 +404,9 @@ pub struct DataOut {
     pub ttt: Tag,
     /// ExpStatSN.
     pub exp_stat_sn: Serial,
-    /// Number within its sequence.
+    /// The PDU's number within its sequence.
     pub data_sn: Serial,
-    /// Where the data goes in the command's transfer.
+    /// The offset of the data in the command's transfer.
     pub offset: u32,
     /// Bytes of data.
     pub data_len: u32,
@@ -427,7 +427,7 @@ impl DataOut {
         }
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         Writer::new(out, Opcode::DataOut, bit(self.final_, FINAL))
             .data_len(self.data_len)
@@ -443,13 +443,13 @@ impl DataOut {
 /// Logout Request (RFC 7143 11.14).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogoutRequest {
-    /// Delivered at once, CmdSN not consumed.
+    /// Immediate delivery, which does not consume a CmdSN.
     pub immediate: bool,
     /// What is to be closed.
     pub reason: LogoutReason,
     /// Initiator task tag.
     pub itt: Tag,
-    /// The connection, where the reason is about one.
+    /// The connection to close, if the reason refers to one.
     pub cid: u16,
     /// CmdSN.
     pub cmd_sn: Serial,
@@ -475,7 +475,7 @@ impl LogoutRequest {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         Writer::new(out, Opcode::LogoutRequest, FINAL | (self.reason.code() & 0x7f))
             .immediate(self.immediate)
@@ -489,7 +489,7 @@ impl LogoutRequest {
 /// SNACK Request (RFC 7143 11.16).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Snack {
-    /// What is missing.
+    /// The type of the SNACK.
     pub kind: SnackType,
     /// LUN field.
     pub lun: u64,
@@ -499,9 +499,9 @@ pub struct Snack {
     pub ttt: Tag,
     /// ExpStatSN.
     pub exp_stat_sn: Serial,
-    /// First number that is missing; of a DataACK, the next DataSN that is expected.
+    /// The first missing number. For a DataACK, the next expected DataSN.
     pub begin: Serial,
-    /// How many; 0 for all.
+    /// The number of missing PDUs, or 0 for all.
     pub run_len: u32,
 }
 
@@ -520,7 +520,7 @@ impl Snack {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         Writer::new(out, Opcode::Snack, FINAL | (self.kind.code() & 0x0f))
             .lun(self.lun)

@@ -1,4 +1,4 @@
-//! What a target sends.
+//! The PDUs that a target sends.
 
 use super::request::{bit, isid, read_stages, stage_bits};
 use super::wire::{Reader, Writer};
@@ -33,7 +33,7 @@ pub enum Response {
 }
 
 impl Response {
-    /// Reads a header that came from a target.
+    /// Parses a header from a target.
     #[inline]
     pub fn parse(bhs: &Bhs) -> Result<Response, PduError> {
         let r = Reader::new(bhs)?;
@@ -56,7 +56,7 @@ impl Response {
         }
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         match self {
             Response::NopIn(p) => p.encode(out),
@@ -72,7 +72,7 @@ impl Response {
         }
     }
 
-    /// Its opcode.
+    /// The PDU's opcode.
     pub fn opcode(&self) -> Opcode {
         match self {
             Response::NopIn(_) => Opcode::NopIn,
@@ -92,17 +92,17 @@ impl Response {
 /// How a transfer differs from what the initiator expected (RFC 7143 11.4.5.1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Residual {
-    /// It does not.
+    /// The transfer had the expected length.
     #[default]
     None,
-    /// So many bytes were not transferred since they were not expected.
+    /// This many bytes were not transferred, because they exceeded the expected length.
     Overflow(u32),
-    /// So many bytes were expected and not transferred.
+    /// This many expected bytes were not transferred.
     Underflow(u32),
 }
 
 impl Residual {
-    /// Of a command that would transfer `transfer_len` where `expected` bytes were expected.
+    /// The residual of a command that would transfer `transfer_len` bytes when `expected` bytes were expected.
     #[inline]
     pub fn of(expected: u32, transfer_len: u64) -> Residual {
         match transfer_len.cmp(&u64::from(expected)) {
@@ -144,11 +144,11 @@ impl Residual {
 pub struct NopIn {
     /// LUN field; meaningful with a target transfer tag.
     pub lun: u64,
-    /// That of the NOP-Out that it answers, or reserved.
+    /// The tag of the NOP-Out that this PDU answers, or reserved.
     pub itt: Tag,
-    /// Reserved where no answer is wanted.
+    /// Target transfer tag. Reserved if no reply is wanted.
     pub ttt: Tag,
-    /// Numbers.
+    /// StatSN, ExpCmdSN and MaxCmdSN.
     pub sn: TargetNumbers,
     /// Bytes of ping data.
     pub data_len: u32,
@@ -166,7 +166,7 @@ impl NopIn {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         Writer::new(out, Opcode::NopIn, FINAL)
             .data_len(self.data_len)
@@ -186,11 +186,11 @@ pub struct ScsiResponse {
     pub status: u8,
     /// The command's tag.
     pub itt: Tag,
-    /// SNACK tag; 0 where the initiator needs none.
+    /// SNACK tag, or 0 if the initiator needs none.
     pub snack_tag: u32,
-    /// Numbers.
+    /// StatSN, ExpCmdSN and MaxCmdSN.
     pub sn: TargetNumbers,
-    /// Data-In and R2T PDUs that were sent for the command.
+    /// The number of Data-In and R2T PDUs that were sent for the command.
     pub exp_data_sn: Serial,
     /// Residual of the read of a bidirectional command.
     pub bidi_residual: Residual,
@@ -216,7 +216,7 @@ impl ScsiResponse {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         let flags = FINAL
             | self.bidi_residual.bits(BIDI_OVERFLOW, BIDI_UNDERFLOW)
@@ -237,11 +237,11 @@ impl ScsiResponse {
 /// Task Management Function Response (RFC 7143 11.6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TmfResponsePdu {
-    /// How it went.
+    /// The result of the function.
     pub response: TmfResponse,
     /// The request's tag.
     pub itt: Tag,
-    /// Numbers.
+    /// StatSN, ExpCmdSN and MaxCmdSN.
     pub sn: TargetNumbers,
 }
 
@@ -256,7 +256,7 @@ impl TmfResponsePdu {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         Writer::new(out, Opcode::TmfResponse, FINAL)
             .u8(2, self.response.code())
@@ -268,7 +268,7 @@ impl TmfResponsePdu {
 /// Login Response (RFC 7143 11.13).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoginResponse {
-    /// The text goes on in the next Login Response (C).
+    /// The text continues in the next Login Response (C).
     pub continues: bool,
     /// Current stage (CSG).
     pub stage: LoginStage,
@@ -280,11 +280,11 @@ pub struct LoginResponse {
     pub version_active: u8,
     /// Initiator session id.
     pub isid: [u8; 6],
-    /// Target session handle; given in the last response of a session's first login.
+    /// Target session handle, assigned in the final response of a session's first login.
     pub tsih: u16,
     /// Initiator task tag.
     pub itt: Tag,
-    /// Numbers.
+    /// StatSN, ExpCmdSN and MaxCmdSN.
     pub sn: TargetNumbers,
     /// Status class and detail.
     pub status: LoginStatus,
@@ -295,7 +295,7 @@ pub struct LoginResponse {
 impl LoginResponse {
     fn read(r: &Reader<'_>) -> Result<Self, PduError> {
         let status = LoginStatus::from_code(r.u16(36));
-        // A refused login is over: its stage bits mean nothing (RFC 7143 11.13.5), and targets put there what they like.
+        // A refused login has ended, so its stage bits are meaningless (RFC 7143 11.13.5), and targets set them arbitrarily.
         let (stage, transit, continues) = match read_stages(r) {
             Err(_) if !status.is_success() => (LoginStage::Security, None, false),
             stages => stages?,
@@ -315,7 +315,7 @@ impl LoginResponse {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         let w = Writer::new(out, Opcode::LoginResponse, stage_bits(self.stage, self.transit, self.continues))
             .u8(2, self.version_max)
@@ -332,9 +332,9 @@ impl LoginResponse {
 /// Text Response (RFC 7143 11.11).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TextResponse {
-    /// The target has no more to say.
+    /// The target has nothing more to send (F).
     pub final_: bool,
-    /// The text goes on in the next Text Response (C).
+    /// The text continues in the next Text Response (C).
     pub continues: bool,
     /// LUN field.
     pub lun: u64,
@@ -342,7 +342,7 @@ pub struct TextResponse {
     pub itt: Tag,
     /// Reserved in the last response of an exchange.
     pub ttt: Tag,
-    /// Numbers.
+    /// StatSN, ExpCmdSN and MaxCmdSN.
     pub sn: TargetNumbers,
     /// Bytes of text.
     pub data_len: u32,
@@ -369,7 +369,7 @@ impl TextResponse {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         Writer::new(out, Opcode::TextResponse, bit(self.final_, FINAL) | bit(self.continues, CONTINUE))
             .data_len(self.data_len)
@@ -385,9 +385,9 @@ impl TextResponse {
 pub struct DataIn {
     /// Last of its sequence (or of a burst).
     pub final_: bool,
-    /// A DataACK SNACK is asked for (error recovery level 1 and 2).
+    /// Requests a DataACK SNACK (error recovery levels 1 and 2).
     pub acknowledge: bool,
-    /// SCSI status, where this PDU ends the command (S).
+    /// SCSI status, if this PDU ends the command (S).
     pub status: Option<u8>,
     /// Residual; meaningful with a status.
     pub residual: Residual,
@@ -395,13 +395,13 @@ pub struct DataIn {
     pub lun: u64,
     /// The command's tag.
     pub itt: Tag,
-    /// For the DataACK; otherwise reserved.
+    /// Target transfer tag for the DataACK, and otherwise reserved.
     pub ttt: Tag,
-    /// Numbers; StatSN is meaningful with a status.
+    /// Sequence numbers. StatSN is valid only with a status.
     pub sn: TargetNumbers,
-    /// Number within the command.
+    /// The PDU's number within the command.
     pub data_sn: Serial,
-    /// Where the data goes in the command's transfer.
+    /// The offset of the data in the command's transfer.
     pub offset: u32,
     /// Bytes of data.
     pub data_len: u32,
@@ -434,7 +434,7 @@ impl DataIn {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     #[inline]
     pub fn encode(&self, out: &mut Bhs) {
         let flags = bit(self.final_, FINAL)
@@ -457,15 +457,15 @@ impl DataIn {
 /// Logout Response (RFC 7143 11.15).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogoutResponsePdu {
-    /// How it went.
+    /// The result of the logout.
     pub response: LogoutResponse,
     /// The request's tag.
     pub itt: Tag,
-    /// Numbers.
+    /// StatSN, ExpCmdSN and MaxCmdSN.
     pub sn: TargetNumbers,
     /// Seconds to wait before a new login.
     pub time2wait: u16,
-    /// Seconds after that in which tasks can be reassigned.
+    /// Seconds after `time2wait` during which tasks can be reassigned.
     pub time2retain: u16,
 }
 
@@ -482,7 +482,7 @@ impl LogoutResponsePdu {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         Writer::new(out, Opcode::LogoutResponse, FINAL)
             .u8(2, self.response.code())
@@ -500,15 +500,15 @@ pub struct R2t {
     pub lun: u64,
     /// The command's tag.
     pub itt: Tag,
-    /// To be repeated in the Data-Out PDUs; never reserved.
+    /// Target transfer tag, which the Data-Out PDUs must repeat. Never reserved.
     pub ttt: Tag,
-    /// Numbers; StatSN is the next one, not consumed.
+    /// Sequence numbers. StatSN is the next value, and is not consumed.
     pub sn: TargetNumbers,
-    /// Number within the command.
+    /// The R2T's number within the command.
     pub r2t_sn: Serial,
-    /// First byte that is wanted.
+    /// The offset of the first requested byte.
     pub offset: u32,
-    /// Bytes that are wanted; never 0.
+    /// The number of requested bytes. Never 0.
     pub desired_len: u32,
 }
 
@@ -534,7 +534,7 @@ impl R2t {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         Writer::new(out, Opcode::R2t, FINAL)
             .lun(self.lun)
@@ -550,13 +550,13 @@ impl R2t {
 /// Asynchronous Message (RFC 7143 11.9).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AsyncMessage {
-    /// What happened.
+    /// The event being reported.
     pub event: AsyncEvent,
     /// Vendor code of [`AsyncEvent::Vendor`].
     pub vendor_code: u8,
-    /// LUN field, where the event is about a logical unit.
+    /// The LUN field, if the event concerns a logical unit.
     pub lun: u64,
-    /// Numbers.
+    /// StatSN, ExpCmdSN and MaxCmdSN.
     pub sn: TargetNumbers,
     /// Parameter1: the CID of a connection that is dropped.
     pub parameter1: u16,
@@ -583,7 +583,7 @@ impl AsyncMessage {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         Writer::new(out, Opcode::AsyncMessage, FINAL)
             .data_len(self.data_len)
@@ -598,14 +598,14 @@ impl AsyncMessage {
     }
 }
 
-/// Reject (RFC 7143 11.17). Its data is the header that is rejected.
+/// Reject (RFC 7143 11.17). Its data segment is the rejected header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reject {
-    /// Why.
+    /// The reason for the rejection.
     pub reason: RejectReason,
-    /// Numbers.
+    /// StatSN, ExpCmdSN and MaxCmdSN.
     pub sn: TargetNumbers,
-    /// The next Data-In or R2T number, where it is about a data digest of a running command.
+    /// The next Data-In or R2T number, if the rejection is for a data digest error of a running command.
     pub data_sn: Serial,
     /// Bytes of the rejected header.
     pub data_len: u32,
@@ -622,7 +622,7 @@ impl Reject {
         })
     }
 
-    /// Writes every byte of the header.
+    /// Encodes the header, overwriting every byte of `out`.
     pub fn encode(&self, out: &mut Bhs) {
         Writer::new(out, Opcode::Reject, FINAL)
             .u8(2, self.reason.code())

@@ -1,4 +1,4 @@
-//! Text: `key=value` pairs, each ended by a zero byte (RFC 7143 6.1), as login and text PDUs carry them.
+//! Text in login and text PDUs: `key=value` pairs, each terminated by a zero byte (RFC 7143 6.1).
 //!
 //! ```text
 //!   data segment (C=1) ──┐
@@ -8,8 +8,8 @@
 //!   TextWriter ─▶ Outgoing ─▶ data segments of at most what the peer takes, C=1 in all but the last
 //! ```
 //!
-//! What a peer sends is bounded in bytes and in keys before anything looks at it; a key or value that is longer than the
-//! RFC allows is refused. [`value`] has the encodings of values.
+//! A peer's text is limited in bytes and in keys before it is interpreted. A key or value that is longer than the RFC allows is
+//! refused. [`value`] has the value encodings.
 
 pub mod value;
 
@@ -21,36 +21,36 @@ use base::limits::{TEXT_BYTES_MAX, TEXT_KEYS_MAX};
 pub const KEY_BYTES_MAX: usize = 63;
 /// The longest simple value, bytes (RFC 7143 6.1).
 pub const VALUE_BYTES_MAX: usize = 255;
-/// The longest value with elements or of large binary type, as text: 1024 bytes in hexadecimal need 2050, and whole
-/// lists are bounded like the text that every implementation takes (RFC 7143 6.1).
+/// Maximum text length of a list or a large binary value. 1024 bytes need 2050 in hexadecimal, and a list is limited to the text
+/// size that every implementation must accept (RFC 7143 6.1).
 pub const LONG_VALUE_BYTES_MAX: usize = 8192;
 
-/// Bounds on what is accepted.
+/// Limits on received text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TextLimits {
-    /// Bytes of a whole sequence.
+    /// Maximum number of bytes in a whole sequence.
     pub bytes: usize,
-    /// Pairs of a whole sequence.
+    /// Maximum number of pairs in a whole sequence.
     pub keys: usize,
 }
 
 impl TextLimits {
     /// For logins, and for text requests.
     pub const NEGOTIATION: TextLimits = TextLimits { bytes: TEXT_BYTES_MAX, keys: TEXT_KEYS_MAX };
-    /// For an initiator that reads the answer to SendTargets: thousands of targets with several portals each.
+    /// For an initiator that reads a SendTargets response, which may list thousands of targets with several portals each.
     pub const DISCOVERY: TextLimits = TextLimits { bytes: 16 * 1024 * 1024, keys: 128 * 1024 };
 }
 
-/// Whether a key may be there more than once.
+/// Whether a key may appear more than once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Repeats {
-    /// No (RFC 7143 6.2: a key is negotiated once).
+    /// No key may repeat (RFC 7143 6.2: a key is negotiated once).
     Refused,
-    /// TargetName and TargetAddress, as in the answer to SendTargets and in redirections (RFC 7143 13.8, C).
+    /// TargetName and TargetAddress may repeat, as in a SendTargets response and in redirections (RFC 7143 13.8, C).
     TargetRecords,
 }
 
-/// Why bytes are not text.
+/// Why bytes are not valid text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
     /// Too many bytes in a sequence.
@@ -65,30 +65,30 @@ pub enum TextError {
     /// Not `key=value`.
     #[error("{0:?} is not key=value")]
     NoEqualsSign(String),
-    /// Not a key name.
+    /// An invalid key name.
     #[error(
         "{0:?} is not a key name: 1 to {KEY_BYTES_MAX} letters, digits and any of . - + @ _ #, first a capital letter"
     )]
     BadKey(String),
-    /// Too long a value.
+    /// A value is too long.
     #[error("the value of {key} has {len} bytes, more than {max}")]
     ValueTooLong {
         /// The key.
         key: String,
-        /// Its value's bytes.
+        /// The value's length in bytes.
         len: usize,
-        /// What it may have.
+        /// The maximum length.
         max: usize,
     },
     /// Not UTF-8.
     #[error("the value of {0} is not UTF-8")]
     NotUtf8(String),
-    /// A key that is there twice.
+    /// A key appears twice.
     #[error("{0} is there more than once")]
     Repeated(String),
 }
 
-/// Text of a whole sequence, checked.
+/// The validated text of a whole sequence.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Text {
     bytes: String,
@@ -96,7 +96,7 @@ pub struct Text {
 }
 
 impl Text {
-    /// Reads `bytes`. Zero bytes after the last pair are ignored: there are senders that count padding.
+    /// Parses `bytes`. Zero bytes after the last pair are ignored, because some senders include the padding in the length.
     pub fn parse(bytes: Vec<u8>, limits: TextLimits, repeats: Repeats) -> Result<Text, TextError> {
         if bytes.len() > limits.bytes {
             return Err(TextError::TooLong(limits.bytes));
@@ -144,7 +144,7 @@ impl Text {
         self.pairs.iter().map(|(key, value)| (&self.bytes[key.clone()], &self.bytes[value.clone()]))
     }
 
-    /// The value of `key`, the first one.
+    /// The first value of `key`.
     pub fn get(&self, key: &str) -> Option<&str> {
         self.iter().find(|&(k, _)| k == key).map(|(_, value)| value)
     }
@@ -154,7 +154,7 @@ impl Text {
         self.pairs.len()
     }
 
-    /// Whether there are none.
+    /// Whether there are no pairs.
     pub fn is_empty(&self) -> bool {
         self.pairs.is_empty()
     }
@@ -181,8 +181,8 @@ fn split_pair(pair: &[u8]) -> Result<(usize, usize), TextError> {
     Ok((key_len, key_len + 1))
 }
 
-/// A key name (RFC 7143 6.1): `#` is what X#, Y# and Z# extensions have. The first letter is a capital one, but for
-/// iSCSIProtocolLevel.
+/// Whether `key` is a valid key name (RFC 7143 6.1). `#` occurs in the X#, Y# and Z# extensions. The RFC requires an initial
+/// capital, but iSCSIProtocolLevel lacks one.
 fn is_key(key: &[u8]) -> bool {
     let inside = |&b: &u8| b.is_ascii_alphanumeric() || b".-+@_#".contains(&b);
     key.len() <= KEY_BYTES_MAX && key.first().is_some_and(u8::is_ascii_alphabetic) && key.iter().all(inside)
@@ -200,13 +200,13 @@ pub struct Accumulator {
 }
 
 impl Accumulator {
-    /// An empty one.
+    /// Creates an empty accumulator.
     pub fn new(limits: TextLimits) -> Self {
         Accumulator { bytes: Vec::new(), limits }
     }
 
-    /// Adds a data segment; with `continues` (C) nothing comes yet, without it the whole text does and the accumulator
-    /// is empty again, as it is after an error.
+    /// Adds a data segment. Returns `None` if `continues` (C) is set, and otherwise the whole text. After returning a text or an
+    /// error, the accumulator is empty again.
     pub fn push(
         &mut self,
         segment: &[u8],
@@ -224,12 +224,12 @@ impl Accumulator {
         Text::parse(std::mem::take(&mut self.bytes), self.limits, repeats).map(Some)
     }
 
-    /// Whether a sequence has begun.
+    /// Whether no bytes of a sequence have been accumulated.
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
 
-    /// Forgets what came.
+    /// Discards the accumulated bytes.
     pub fn clear(&mut self) {
         self.bytes = Vec::new();
     }
@@ -242,18 +242,18 @@ pub struct TextWriter {
 }
 
 impl TextWriter {
-    /// An empty one.
+    /// Creates an empty writer.
     pub fn new() -> Self {
         TextWriter::default()
     }
 
-    /// Adds a pair. A zero byte in a value would end it, so what follows it is left out; values that come from
-    /// configuration are checked where they are configured.
+    /// Adds a pair. A value is truncated at its first zero byte, which would terminate it. Configured values are validated when
+    /// they are set.
     pub fn pair(&mut self, key: &str, value: impl std::fmt::Display) {
         use std::io::Write;
         debug_assert!(is_key(key.as_bytes()), "{key}");
         let start = self.bytes.len();
-        // Writing into memory does not fail; a Display that does has written what it could.
+        // Writing to memory cannot fail. If a Display impl fails, keep what it has written.
         let _ = write!(self.bytes, "{key}={value}");
         if let Some(zero) = self.bytes[start..].iter().position(|&b| b == 0) {
             self.bytes.truncate(start + zero);
@@ -271,13 +271,13 @@ impl TextWriter {
         self.bytes.is_empty()
     }
 
-    /// To be sent in pieces.
+    /// Finishes the text, so that it can be sent in segments.
     pub fn finish(self) -> Outgoing {
         Outgoing { bytes: self.bytes, sent: 0 }
     }
 }
 
-/// Text on its way out in data segments of limited size.
+/// Outgoing text, split into data segments of limited size.
 #[derive(Clone, Debug, Default)]
 pub struct Outgoing {
     bytes: Vec<u8>,
@@ -292,7 +292,7 @@ impl Outgoing {
         (&self.bytes[start..self.sent], self.sent < self.bytes.len())
     }
 
-    /// Whether everything was taken.
+    /// Whether all segments have been taken.
     pub fn is_done(&self) -> bool {
         self.sent == self.bytes.len()
     }

@@ -2,13 +2,13 @@
 
 use std::fmt::{self, Write};
 
-/// The value of a key that a responder does not know (RFC 7143 6.2).
+/// The answer to a key that the responder does not know (RFC 7143 6.2).
 pub const NOT_UNDERSTOOD: &str = "NotUnderstood";
 /// The answer to a proposal that is not admissible.
 pub const REJECT: &str = "Reject";
-/// The answer to a proposal without meaning under what is already agreed.
+/// The answer to a proposal that is meaningless given what is already agreed.
 pub const IRRELEVANT: &str = "Irrelevant";
-/// The list element that stands for nothing.
+/// The list element that selects no option.
 pub const NONE: &str = "None";
 /// Boolean true.
 pub const YES: &str = "Yes";
@@ -46,13 +46,13 @@ pub fn number_range(value: &str) -> Option<(u64, u64)> {
     (low <= high).then_some((low, high))
 }
 
-/// The elements of a list; none where one of them is empty.
+/// The elements of a list. `None` if any of them is empty.
 pub fn list(value: &str) -> Option<impl Iterator<Item = &str> + Clone> {
     let elements = value.split(',');
     elements.clone().all(|element| !element.is_empty()).then_some(elements)
 }
 
-/// A binary value of at most `max` bytes: hexadecimal after `0x` (an odd number of digits has a zero before it), or
+/// Parses a binary value of at most `max` bytes: hexadecimal after `0x` (an odd number of digits implies a leading zero), or
 /// base64 after `0b`.
 pub fn binary(value: &str, max: usize) -> Option<Vec<u8>> {
     if let Some(digits) = strip_hex(value) {
@@ -82,7 +82,7 @@ fn hex(digits: &[u8], max: usize) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// RFC 4648 4, with its padding.
+/// Decodes padded base64 (RFC 4648 4).
 fn base64(digits: &[u8], max: usize) -> Option<Vec<u8>> {
     if digits.is_empty() || !digits.len().is_multiple_of(4) || digits.len() / 4 * 3 > max + 2 {
         return None;

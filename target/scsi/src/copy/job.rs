@@ -1,4 +1,4 @@
-//! A copy on its way: segment by segment, piece by piece, one operation at a time.
+//! Runs a copy: segment by segment, piece by piece, one operation at a time.
 //!
 //! ```text
 //!   next ──────────────────────────▶ source held shared ──▶ read ──▶ source let go
@@ -7,8 +7,8 @@
 //!     └── wrote ◀── write ◀── read it, put the piece in ◀── exclusively, else shared
 //! ```
 //!
-//! A piece lies in one unit at a time, so two copies in opposite directions never wait for each other. Within a unit a
-//! segment that moves its blocks onto themselves is copied from its end where that is what keeps them whole.
+//! A copy locks a range in only one LUN at a time, so two copies in opposite directions cannot deadlock. If a segment's source
+//! and destination overlap within one LUN, it is copied backward when that is needed to preserve the data.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::sense::{Asc, Key, Refusal, Sense};
 use crate::task::{Call, Job};
 use crate::{Input, IoOp, LogicalUnit, Step};
 
-/// Bytes of one operation; a multiple of every block size.
+/// The size of one operation in bytes, a multiple of every block size.
 const PIECE: u64 = 1 << 20;
 
 const UNREACHABLE_COPY_TARGET: Asc = Asc(0x0804);
@@ -36,7 +36,7 @@ fn aborted(asc: Asc) -> Sense {
     Sense::new(Key::CopyAborted, asc)
 }
 
-/// A range held or waited for; given back when dropped.
+/// A range lock, granted or pending. It is released when dropped.
 struct Hold {
     unit: Arc<LogicalUnit>,
     ticket: Ticket,
@@ -48,7 +48,7 @@ impl Drop for Hold {
     }
 }
 
-/// A segment with its units, in bytes.
+/// A segment with its LUNs resolved, in bytes.
 struct Plan {
     source: Arc<LogicalUnit>,
     destination: Arc<LogicalUnit>,
@@ -59,8 +59,8 @@ struct Plan {
 }
 
 impl Plan {
-    /// The piece after the first `done` bytes: its place in the segment and its length. Whole blocks of the destination
-    /// where that is possible, else what lies in one block.
+    /// The piece after the first `done` bytes, as its offset in the segment and its length. It covers whole destination blocks if
+    /// possible, and otherwise part of one block.
     fn piece(&self, done: u64) -> (u64, u64) {
         let block = 1u64 << self.destination.shift;
         let left = self.len - done;
@@ -85,30 +85,30 @@ impl Plan {
     }
 }
 
-/// Where a piece is.
+/// The progress of the current piece.
 enum Phase {
     Next,
-    /// The source's range is waited for.
+    /// Waiting for the source's range lock.
     Source,
     Read,
-    /// The destination's range is waited for, with the data.
+    /// Waiting for the destination's range lock, with the data that was read.
     Destination(Bufs),
-    /// The destination's block is read, to put the data into it.
+    /// Reading a partly overwritten destination block, to merge the data into it.
     Edge(Bufs),
     Write,
 }
 
-/// See the module.
+/// A running EXTENDED COPY.
 pub(super) struct Copy {
     home: Arc<LogicalUnit>,
     list: List,
     record: RecordId,
-    /// Segment that is copied.
+    /// The index of the current segment.
     at: usize,
     plan: Option<Plan>,
-    /// Bytes of the segment that are copied.
+    /// Bytes copied in the current segment.
     done: u64,
-    /// Bytes of all segments.
+    /// Bytes copied in all segments.
     total: u64,
     piece: (u64, u64),
     hold: Option<Hold>,
@@ -134,7 +134,7 @@ impl Job for Copy {
                 Ok(step)
             }
             Err(sense) => {
-                // Which segment: the third and fourth byte (SPC-4 5.16.7.4).
+                // The segment number goes into the third and fourth bytes (SPC-4 5.16.7.4).
                 let segment = u32::try_from(self.at).unwrap_or(u32::MAX) & 0xffff;
                 let sense = Sense { command_specific: Some(segment), ..sense };
                 self.hold = None;
@@ -199,7 +199,7 @@ impl Copy {
         }
     }
 
-    /// The next piece, of this segment or of one after it.
+    /// Starts the next piece, of this segment or a later one.
     fn next(&mut self, call: &mut Call<'_>) -> Result<Step, Sense> {
         loop {
             let Some(segment) = self.list.segments.get(self.at).copied() else {
@@ -243,7 +243,7 @@ impl Copy {
     }
 
     fn current(&self) -> Result<&Plan, Sense> {
-        // Only a phase after `next` asks, and that leaves a plan.
+        // Cannot fail: this is called only in phases after `next`, which sets the plan.
         self.plan.as_ref().ok_or(Sense::new(Key::HardwareError, Asc::INTERNAL_TARGET_FAILURE))
     }
 
@@ -259,7 +259,7 @@ impl Copy {
         Ok(Step::Io { on, op })
     }
 
-    /// The bytes of the piece out of the whole blocks that were read.
+    /// Extracts the piece from the whole blocks that were read.
     fn trim(&self, call: &Call<'_>, bufs: Bufs) -> Result<Bufs, Sense> {
         let plan = self.current()?;
         let (place, len) = self.piece;
@@ -271,7 +271,7 @@ impl Copy {
         if skip == 0 && have == len {
             return Ok(bufs);
         }
-        // Into a buffer of its own: devices take memory that is aligned.
+        // Copy into a new buffer, because devices need aligned memory.
         let mut out = call.cx.pool.get(len as usize);
         let bytes = bufs.iter().flat_map(|b| b.iter()).skip(skip as usize);
         out.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
@@ -318,7 +318,7 @@ impl Copy {
         Ok(Step::Io { on, op })
     }
 
-    /// Puts the piece into the block that was read for it.
+    /// Merges the piece into the block that was read for it.
     fn overlay(&mut self, call: &Call<'_>, bufs: &Bufs, block: &Bufs) -> Result<Step, Sense> {
         let (range, _) = self.target()?;
         let skip = (self.current()?.to + self.piece.0 - range.start) as usize;
@@ -330,7 +330,7 @@ impl Copy {
         self.write_to(call, range.start, std::iter::once(out).collect())
     }
 
-    /// Checks a segment against its units (SPC-4 5.16.7.4: what fails here ends the copy after the segments before it).
+    /// Checks a segment against its LUNs. A failure here ends the copy after the preceding segments (SPC-4 5.16.7.4).
     fn plan(&self, call: &Call<'_>, s: Segment) -> Result<Plan, Sense> {
         let source = self.unit(call, s.source)?;
         let destination = self.unit(call, s.destination)?;
@@ -357,7 +357,7 @@ impl Copy {
         Ok(Plan { source, destination, from, to, len, backward })
     }
 
-    /// The unit that a CSCD ID names.
+    /// The LUN that a CSCD ID names.
     fn unit(&self, call: &Call<'_>, id: u16) -> Result<Arc<LogicalUnit>, Sense> {
         if id == THIS_UNIT {
             return Ok(Arc::clone(call.unit()));
@@ -374,7 +374,7 @@ impl Copy {
     }
 }
 
-/// The buffers of an operation that went well; another end is the copy's (the device's sense, with the copy's key).
+/// The buffers of a successful operation. A failure ends the copy, with the device's sense code and the key COPY ABORTED.
 fn completed(input: Input) -> Result<Bufs, Sense> {
     match input {
         Input::Io { result: Ok(()), bufs, .. } => Ok(bufs),
@@ -396,7 +396,7 @@ fn whole_blocks(unit: &LogicalUnit, start: u64, len: u64) -> Range {
     Range { start: start / block * block, end: (start + len).next_multiple_of(block) }
 }
 
-/// The first byte of a segment on a unit, all of which must lie on it.
+/// The byte offset of a segment on a LUN. The whole segment must lie within the LUN.
 fn place(unit: &LogicalUnit, lba: u64, offset: u64, len: u64) -> Result<u64, Sense> {
     let size = unit.blocks();
     let outside = aborted(Asc::NONE).at(lba);
@@ -407,16 +407,16 @@ fn place(unit: &LogicalUnit, lba: u64, offset: u64, len: u64) -> Result<u64, Sen
     if start + len > size << unit.shift { Err(outside) } else { Ok(start) }
 }
 
-/// The unit, where it is not the task's own.
+/// The LUN, unless it is the task's own.
 fn other(at: &Attached, unit: &Arc<LogicalUnit>) -> Option<Arc<LogicalUnit>> {
     (!Arc::ptr_eq(unit, &at.unit)).then(|| Arc::clone(unit))
 }
 
-/// Whether the nexus may go on reading or writing there.
+/// Checks that the nexus may still read or write the LUN.
 fn usable(call: &Call<'_>, unit: &LogicalUnit, write: bool) -> Result<(), Sense> {
     let nexus = &call.at.nexus;
     let state = unit.lock();
-    // READ(10), WRITE(10): what stops them stops the copy.
+    // Whatever would stop a READ(10) or WRITE(10) stops the copy.
     let as_command = [if write { 0x2a } else { 0x28 }];
     if state.reservations.lock().view(nexus).conflicts(&as_command) {
         return Err(aborted(THIRD_PARTY_DEVICE_FAILURE));

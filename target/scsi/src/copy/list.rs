@@ -37,27 +37,27 @@ pub(crate) struct Cscd {
     pub(super) device_type: u8,
     /// DISK BLOCK LENGTH.
     pub(super) block_bytes: u32,
-    /// The unit, where the nexus may use one of this name.
+    /// The LUN, if the nexus may use one with this designator.
     pub(super) unit: Option<Arc<LogicalUnit>>,
 }
 
 /// How much a segment copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Amount {
-    /// Blocks, of the destination's size where DC is set, else of the source's.
+    /// A number of blocks, in the destination's block size if DC is set, and otherwise in the source's.
     Blocks {
-        /// How many.
+        /// The number of blocks.
         count: u16,
         /// DC.
         of_destination: bool,
     },
-    /// Bytes, each from an offset into a block.
+    /// A number of bytes, starting at an offset within a block on each side.
     Bytes {
-        /// How many.
+        /// The number of bytes.
         count: u32,
-        /// Into the source's first block.
+        /// The offset in the source's first block.
         source_offset: u16,
-        /// Into the destination's first block.
+        /// The offset in the destination's first block.
         destination_offset: u16,
     },
 }
@@ -75,7 +75,7 @@ pub(super) struct Segment {
 /// A parameter list.
 #[derive(Debug)]
 pub(crate) struct List {
-    /// LIST IDENTIFIER, where the results can be asked for.
+    /// LIST IDENTIFIER, if the results can be queried.
     pub(super) id: Option<u8>,
     /// LIST ID USAGE 10b: no data are held.
     pub(super) discards: bool,
@@ -83,7 +83,7 @@ pub(crate) struct List {
     pub(super) segments: Vec<Segment>,
 }
 
-/// The parameter list in one piece.
+/// Copies the parameter list into one contiguous buffer.
 pub(super) fn gather(bufs: &Bufs, len: usize) -> Result<Vec<u8>, Sense> {
     if len > HEADER + DESCRIPTOR_BYTES_MAX {
         return Err(Sense::illegal(Asc::PARAMETER_LIST_LENGTH));
@@ -95,13 +95,13 @@ pub(super) fn gather(bufs: &Bufs, len: usize) -> Result<Vec<u8>, Sense> {
     if out.len() < len { Err(Sense::illegal(Asc::PARAMETER_LIST_LENGTH)) } else { Ok(out) }
 }
 
-/// A refusal that points at a byte of the list.
+/// Sense data that points at a byte of the list.
 fn at(asc: Asc, byte: usize) -> Sense {
     Sense { asc, ..Sense::parameter(byte) }
 }
 
 impl List {
-    /// Reads a list. What a segment asks of its units is checked when it is its turn.
+    /// Parses a list. Each segment is checked against its LUNs only when it is executed.
     pub(crate) fn parse(bytes: &[u8]) -> Result<List, Sense> {
         let length_error = Sense::illegal(Asc::PARAMETER_LIST_LENGTH);
         if bytes.len() < HEADER {
@@ -113,7 +113,7 @@ impl List {
         if descriptors > DESCRIPTOR_BYTES_MAX || HEADER + descriptors > bytes.len() {
             return Err(length_error);
         }
-        // No descriptor type that is supported has inline data.
+        // No supported descriptor type has inline data.
         if be32(bytes, 12) != 0 {
             return Err(at(INLINE_DATA_LENGTH_EXCEEDED, 12));
         }
@@ -130,7 +130,7 @@ impl List {
         Ok(List { id, discards, cscds, segments })
     }
 
-    /// Finds the units.
+    /// Resolves the CSCD descriptors to LUNs.
     pub(super) fn resolve(&mut self, inventory: &dyn Inventory) {
         for c in &mut self.cscds {
             c.unit = inventory.unit_by_designator(&|u| {
@@ -154,7 +154,7 @@ fn cscds(bytes: &[u8]) -> Result<Vec<Cscd>, Sense> {
             return Err(Sense::illegal(Asc::PARAMETER_LIST_LENGTH));
         }
         let len = usize::from(d[7]);
-        // The designators of a logical unit; LU ID TYPE and NUL in byte 1 are obsolete and ignored.
+        // Only a logical unit's designators are accepted. LU ID TYPE and NUL in byte 1 are obsolete and ignored.
         if len > 20 || d[5] & 0x30 != 0 {
             return Err(Sense::parameter(place + if len > 20 { 7 } else { 5 }));
         }

@@ -1,13 +1,13 @@
-//! Third-party copy (SPC-4 5.16): EXTENDED COPY(LID1), RECEIVE COPY RESULTS, and the vital product data that tell of them.
+//! Third-party copy (SPC-4 5.16): EXTENDED COPY(LID1), RECEIVE COPY RESULTS, and the vital product data that describe them.
 //!
 //! ```text
 //!  parameter list ──▶ [`list`]: checked, units resolved ──▶ [`job`]: piece by piece: read, write ──▶ status
 //!                                                                   └──▶ [`results`]: what RECEIVE COPY RESULTS tells
 //! ```
 //!
-//! The unit is its own copy manager. Sources and destinations are the disks of the target that the same nexus may use,
-//! named by the designators of their device identification page; for each of them everything that would stop a READ or
-//! WRITE of the nexus (reservation, access state, readiness, write protection) stops the copy.
+//! The LUN is its own copy manager. Sources and destinations are the target's disks that the same nexus may use, named by the
+//! designators of their device identification page. On each of them, anything that would stop a READ or WRITE from the nexus
+//! (reservation, access state, readiness, write protection) stops the copy.
 
 mod job;
 mod list;
@@ -22,27 +22,27 @@ use crate::{Command, LogicalUnit};
 pub(crate) use list::List;
 pub(crate) use results::Copies;
 
-/// CSCD descriptors of one command.
+/// Maximum number of CSCD descriptors per command.
 const CSCDS_MAX: usize = 16;
-/// Segment descriptors of one command.
+/// Maximum number of segment descriptors per command.
 const SEGMENTS_MAX: usize = 64;
-/// Bytes of CSCD and segment descriptors of one command.
+/// Maximum total size of one command's CSCD and segment descriptors.
 const DESCRIPTOR_BYTES_MAX: usize = 4096;
-/// Bytes that one segment copies: all that the block count of a block to block descriptor can say, of 512-byte blocks.
+/// Maximum size of one segment. It covers the largest block count of a block-to-block descriptor with 512-byte blocks.
 const SEGMENT_BYTES_MAX: u32 = 32 << 20;
-/// Copies of one unit that run at the same time.
+/// Maximum number of concurrent copies per LUN.
 const RUNNING_MAX: usize = 16;
-/// Ended copies of one unit whose results are kept.
+/// Maximum number of finished copies per LUN whose results are retained.
 const HELD_MAX: usize = 64;
 /// log2 of DATA SEGMENT GRANULARITY, bytes.
 const GRANULARITY: u8 = 9;
 /// Segment descriptor types, then CSCD descriptor types, in ascending order.
 const DESCRIPTOR_TYPES: [u8; 3] = [list::BLOCK_TO_BLOCK, list::BLOCK_TO_BLOCK_OFFSET, list::IDENTIFICATION];
 
-/// Disks alone copy.
+/// Only disks support copying.
 const NEEDS: Needs = Needs { any_kind: false, ..UNIT };
 
-/// Entries of RECEIVE COPY RESULTS; in CDB USAGE DATA the service action stands as it is.
+/// Builds an entry for RECEIVE COPY RESULTS. CDB USAGE DATA contains the service action itself.
 macro_rules! result {
     ($action:literal, $name:literal, $handler:path) => {
         Entry {
@@ -76,7 +76,7 @@ pub(crate) const COMMANDS: &[Entry] = &[
     result!(0x04, "RECEIVE COPY FAILURE DETAILS(LID1)", results::failure_details),
 ];
 
-/// Reads the parameter list of an EXTENDED COPY and asks the target for its units; nothing for other commands.
+/// Parses the parameter list of an EXTENDED COPY and resolves its LUNs. Does nothing for other commands.
 pub(crate) fn prepare(command: &Command, inventory: &dyn Inventory) -> Prepared {
     if command.cdb.get(1).is_none_or(|b| b & 0x1f != 0) {
         return Prepared::Nothing;
@@ -148,7 +148,7 @@ pub(crate) fn vital_product_data(b: &mut crate::cdb::Builder) {
     counted(0x8001, &general.0, 0);
 }
 
-/// Whether a descriptor of a disk may name this unit.
+/// Whether a disk descriptor may name this LUN.
 fn is_disk(unit: &LogicalUnit) -> bool {
     unit.kind == crate::LuKind::Disk
 }

@@ -1,4 +1,4 @@
-//! What became of copies: RECEIVE COPY RESULTS (SPC-4 6.24 to 6.31, the LID1 formats).
+//! The results of copies: RECEIVE COPY RESULTS (SPC-4 6.24 to 6.31, the LID1 formats).
 
 use super::{
     CSCDS_MAX, DESCRIPTOR_BYTES_MAX, DESCRIPTOR_TYPES, GRANULARITY, HELD_MAX, RUNNING_MAX, SEGMENT_BYTES_MAX,
@@ -12,7 +12,7 @@ use crate::task::{Call, Outcome};
 const OPERATION_IN_PROGRESS: Asc = Asc(0x0016);
 const INSUFFICIENT_RESOURCES: Asc = Asc(0x5503);
 
-/// Names a record for the job that makes it.
+/// Identifies a copy job's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordId(u64);
 
@@ -35,8 +35,8 @@ struct Record {
     end: End,
 }
 
-/// The copies of a unit that run, and the results of those that ended: until the same list identifier is used again, the
-/// nexus is lost, the unit is reset, or too many others came after it.
+/// A LUN's running copies, and the results of finished ones. A result is retained until its list identifier is reused, the nexus
+/// is lost, the LUN is reset, or too many later copies displace it.
 #[derive(Debug, Default)]
 pub(crate) struct Copies {
     records: Vec<Record>,
@@ -44,7 +44,7 @@ pub(crate) struct Copies {
 }
 
 impl Copies {
-    /// A copy begins. A list identifier names one copy of its nexus at a time (SPC-4 5.16.7.2).
+    /// Registers a new copy. A list identifier names only one copy per nexus at a time (SPC-4 5.16.7.2).
     pub(crate) fn begin(
         &mut self,
         nexus: NexusId,
@@ -70,7 +70,7 @@ impl Copies {
         Ok(id)
     }
 
-    /// How far a copy is.
+    /// Records a copy's progress.
     pub(super) fn progress(&mut self, id: RecordId, segments: usize, bytes: u64) {
         if let Some(r) = self.records.iter_mut().find(|r| r.id == id) {
             r.segments = u16::try_from(segments).unwrap_or(u16::MAX);
@@ -78,7 +78,7 @@ impl Copies {
         }
     }
 
-    /// A copy ended, with this sense where it failed.
+    /// Records the end of a copy, with its sense data if it failed.
     pub(super) fn end(&mut self, id: RecordId, failed: Option<Sense>) {
         let end = failed.map_or(End::Finished, |s| End::Failed(s.to_bytes(false)));
         if let Some(r) = self.records.iter_mut().find(|r| r.id == id) {
@@ -87,17 +87,17 @@ impl Copies {
         self.records.retain(|r| r.id != id || r.list_id.is_some());
     }
 
-    /// A copy was aborted: nothing is told of it.
+    /// Removes the record of an aborted copy.
     pub(super) fn forget(&mut self, id: RecordId) {
         self.records.retain(|r| r.id != id);
     }
 
-    /// The nexus is lost.
+    /// Drops the results of a lost nexus.
     pub(crate) fn detach(&mut self, nexus: NexusId) {
         self.records.retain(|r| r.nexus != nexus || r.end == End::Running);
     }
 
-    /// The unit was reset.
+    /// Drops all results after a LUN reset.
     pub(crate) fn reset(&mut self) {
         self.records.retain(|r| r.end == End::Running);
     }
@@ -138,7 +138,7 @@ pub(super) fn status(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     Ok(parameter_data(call, b))
 }
 
-/// RECEIVE COPY DATA(LID1) (SPC-4 6.25): no segment type that is supported holds data.
+/// RECEIVE COPY DATA(LID1) (SPC-4 6.25). No supported segment type holds data.
 pub(super) fn data(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let running = {
         let state = call.unit().lock();
