@@ -1,8 +1,9 @@
-//! Whether a read may be answered with the disk's own pages in the place of a copy ([`block::Loan`]).
+//! Decides whether a read may be answered with the disk's own pages instead of a copy ([`block::Loan`]).
 //!
-//! What is written to such pages before the reader has them goes to the reader, even half of a block; so a device lends only where an
-//! admin asks for it. This is for the disk that is not what the admin thought: lending ends once another host has written to it, or
-//! anybody has written atomically. The first atomic write waits for the loans of readers that do not stall.
+//! Anything written to such pages before the reader receives them reaches the reader, even half of a block. A device therefore
+//! lends pages only if an administrator asks for it. This module is a safeguard for a disk that is not used as the administrator
+//! assumed: lending stops once another host has written to the disk, or anyone has written atomically. The first atomic write
+//! waits for outstanding loans, long enough for readers that do not stall.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -10,13 +11,13 @@ use std::time::Duration;
 
 use base::Mono;
 
-/// How long lent pages are taken to be on their way.
+/// How long lent pages are assumed to be in flight.
 const LOAN_TIME: Duration = Duration::from_secs(1);
 
 const NOBODY: u64 = 0;
 const SEVERAL: u64 = 1;
 
-/// An initiator, by whichever of its sessions it comes.
+/// Identifies an initiator across all of its sessions.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Host(u64);
 
@@ -28,16 +29,17 @@ impl Host {
     }
 }
 
-/// See the module. A loan is noted before it looks at `writer`, and an atomic write sets that before it looks for loans.
+/// The lending state of a disk. A loan is recorded before it checks `writer`, and an atomic write sets `writer` before it checks
+/// for loans.
 #[derive(Debug, Default)]
 pub(crate) struct Lending {
     writer: AtomicU64,
-    /// Nanoseconds.
+    /// When the last loan expires, in nanoseconds.
     until: AtomicU64,
 }
 
 impl Lending {
-    /// `host` is about to change the disk.
+    /// Records that `host` is about to write to the disk.
     pub(crate) fn written_by(&self, host: Host) {
         if self.writer.compare_exchange(NOBODY, host.0, SeqCst, SeqCst).is_err_and(|other| other != host.0) {
             self.writer.store(SEVERAL, SeqCst);
@@ -50,13 +52,13 @@ impl Lending {
         [NOBODY, host.0].contains(&self.writer.load(SeqCst))
     }
 
-    /// Notes a loan; false where it must not go out after all.
+    /// Records a loan. Returns false if the pages must not be sent after all.
     pub(crate) fn lend(&self, host: Host, now: Mono) -> bool {
         self.until.fetch_max((now + LOAN_TIME).as_nanos(), SeqCst);
         self.is_open_to(host)
     }
 
-    /// Nothing is lent any more. Gives the time until which something may be on its way, unless that is over.
+    /// Stops lending. Returns the time until which a loan may be in flight, unless that has passed.
     pub(crate) fn end(&self, now: Mono) -> Option<Mono> {
         self.writer.store(SEVERAL, SeqCst);
         Some(Mono::from_nanos(self.until.load(SeqCst))).filter(|&until| until > now)

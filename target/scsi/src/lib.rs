@@ -1,4 +1,4 @@
-//! SCSI logical units that know no transport (SPC-4, SBC-3/4).
+//! Transport-independent SCSI logical units (SPC-4, SBC-3/4).
 //!
 //! ```text
 //!  transport ── Command ──▶ Task::new(&ItNexusLun) ── step(Input::Start) ──▶ Step::Io ... Step::Done(Reply)
@@ -6,8 +6,9 @@
 //!                                       └────── step(Input::Io { .. }) ◀───────┘  the engine runs the operation
 //! ```
 //!
-//! A [`Task`] is a sans-IO machine: it names one operation at a time and is resumed with its outcome. The engine owns
-//! channels, buffers and threads. A plain READ or WRITE that its device does at once needs no task: [`ItNexusLun::read_at_once`].
+//! A [`Task`] is a sans-IO state machine: it requests one operation at a time, and is resumed with the result. The engine owns
+//! the channels, buffers and threads. A plain READ or WRITE that its device completes synchronously needs no task. See
+//! [`ItNexusLun::read_at_once`].
 
 pub mod alua;
 mod api;

@@ -1,5 +1,5 @@
-//! What happens to a unit from outside of commands: configuration, size, nexuses that come and go, resets, state that
-//! outlives the daemon.
+//! LUN events that do not come from commands: configuration and size changes, nexuses attaching and detaching, resets, and state
+//! that outlives the daemon.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::sense::Asc;
 use crate::unit::NexusEntry;
 use crate::{LogicalUnit, LuChange, LuConfig, LuKind, Nexus, NexusId, Victims};
 
-/// What reset a unit (SAM-5 6.3).
+/// The cause of a LUN reset (SAM-5 6.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResetKind {
     /// LOGICAL UNIT RESET.
@@ -26,7 +26,7 @@ pub enum ResetKind {
 }
 
 impl LogicalUnit {
-    /// The storage array controller that answers on LUN 0 of every target: no medium.
+    /// Creates the storage array controller at LUN 0 of every target. It has no medium.
     pub fn controller(config: LuConfig) -> Arc<Self> {
         let geometry = Geometry {
             size_bytes: 0,
@@ -38,7 +38,7 @@ impl LogicalUnit {
         LogicalUnit::new(LuConfig { kind: LuKind::Controller, ..config }, geometry, Features::default())
     }
 
-    /// Makes the unit known to a nexus; its first command meets a unit attention (SAM-5 5.14.5).
+    /// Attaches a nexus to the LUN. Its first command gets a unit attention (SAM-5 5.14.5).
     pub fn attach(self: &Arc<Self>, nexus: &Nexus) -> ItNexusLun {
         let mut attentions = Attentions::default();
         attentions.raise(Asc::RESET_OCCURRED);
@@ -62,7 +62,7 @@ impl LogicalUnit {
         ItNexusLun { attached: Arc::new(Attached::new(Arc::clone(self), nexus.clone(), told)) }
     }
 
-    /// Makes the unit write-protected to one nexus, or takes that back.
+    /// Sets or clears write protection for one nexus.
     pub fn protect_from(&self, nexus: NexusId, on: bool) {
         let mut state = self.lock();
         if let Some(entry) = state.nexuses.get_mut(&nexus).filter(|entry| entry.only_reads != on) {
@@ -72,14 +72,14 @@ impl LogicalUnit {
         }
     }
 
-    /// The nexus is about to end, by a logout: every answer that it was sent has arrived.
+    /// Records that the nexus is logging out, so every reply sent to it has arrived.
     pub fn logged_out(&self, nexus: NexusId) {
         if let Some(entry) = self.lock().nexuses.get(&nexus) {
             entry.told.arrived();
         }
     }
 
-    /// The nexus is lost (SAM-5 6.3.4): what it held without persistence is released.
+    /// Handles the loss of a nexus (SAM-5 6.3.4), releasing its non-persistent state.
     pub fn detach(&self, nexus: NexusId) {
         let mut state = self.lock();
         if let Some(entry) = state.nexuses.remove(&nexus) {
@@ -93,14 +93,14 @@ impl LogicalUnit {
         self.ask(crate::cluster::Wish::Look);
     }
 
-    /// Changes a unit that runs. Nothing is changed where it is refused. Where the write cache is turned off, the caller
-    /// flushes the device afterwards: what was written before may still be in its cache.
+    /// Changes a running LUN. If the change is refused, nothing changes. After turning the write cache off, the caller must flush
+    /// the device, because earlier writes may still be cached.
     pub fn update(&self, change: &LuChange) -> Result<(), ConfigError> {
         let mut state = self.lock();
         let before = state.config.clone();
         state.config.apply(change)?;
         if before.is_tied {
-            // What initiators have selected stays theirs: the next node has to hear of it.
+            // Keep the initiators' MODE SELECT changes separate from the defaults, because the next node must learn of them.
             state.defaults.apply(change)?;
         } else {
             state.defaults = state.config.clone();
@@ -125,12 +125,12 @@ impl LogicalUnit {
         Ok(())
     }
 
-    /// The unit's present configuration.
+    /// The LUN's current configuration.
     pub fn config(&self) -> LuConfig {
         self.lock().config.clone()
     }
 
-    /// The device has another size.
+    /// Records the device's new size.
     pub fn resized(&self, geometry: Geometry) {
         let mut state = self.lock();
         let changed = state.geometry.size_bytes >> self.shift != geometry.size_bytes >> self.shift;
@@ -143,7 +143,8 @@ impl LogicalUnit {
         self.moved();
     }
 
-    /// A reset: unit attention for all, mode parameters as configured, removal no longer prevented (SAM-5 6.3.3).
+    /// Resets the LUN (SAM-5 6.3.3): raises a unit attention for all nexuses, restores the configured mode parameters, and allows
+    /// medium removal again.
     pub fn reset(&self, by: ResetKind) {
         let mut state = self.lock();
         for entry in state.nexuses.values_mut() {
@@ -163,7 +164,7 @@ impl LogicalUnit {
         reservations.moved();
     }
 
-    /// Tasks of `victims` were aborted on behalf of `by`: the others hear of it (SAM-5 5.14), also where no command of theirs was hit.
+    /// Raises a unit attention for `victims` after `by` aborted their tasks (SAM-5 5.14), even if they had no command in flight.
     pub fn tasks_cleared(&self, by: NexusId, victims: &Victims) {
         let mut state = self.lock();
         match victims {
@@ -178,13 +179,13 @@ impl LogicalUnit {
         self.moved();
     }
 
-    /// Another node has cleared the task set.
+    /// Raises a unit attention after another node has cleared the task set.
     pub fn tasks_cleared_elsewhere(&self) {
         self.lock().raise(Asc::COMMANDS_CLEARED, None);
         self.moved();
     }
 
-    /// The target has other LUNs than before.
+    /// Raises a unit attention because the target's set of LUNs has changed.
     pub fn luns_changed(&self) {
         self.lock().raise(Asc::LUNS_DATA_CHANGED, None);
         self.moved();
@@ -195,12 +196,12 @@ impl LogicalUnit {
         self.lock().nexuses.values().any(|n| n.prevents_removal)
     }
 
-    /// Whether there is a medium in the unit: it was not ejected.
+    /// Whether the medium is present, that is, not ejected.
     pub fn medium_present(&self) -> bool {
         !self.lock().ejected
     }
 
-    /// Whether `value` is a designator of this unit, of DESIGNATOR TYPE `kind` (SPC-4 7.8.6).
+    /// Whether `value` is a designator of this LUN with DESIGNATOR TYPE `kind` (SPC-4 7.8.6).
     pub fn has_designator(&self, kind: u8, value: &[u8]) -> bool {
         let state = self.lock();
         match kind {
@@ -217,7 +218,7 @@ impl LogicalUnit {
     }
 }
 
-/// What INQUIRY tells.
+/// The settings that INQUIRY reports.
 fn identity(c: &LuConfig) -> impl PartialEq + '_ {
     (
         (&c.vendor, &c.product, &c.revision, &c.serial, &c.scsi_id, c.naa, c.eui64),
@@ -232,7 +233,7 @@ fn identity(c: &LuConfig) -> impl PartialEq + '_ {
     )
 }
 
-/// What MODE SENSE tells.
+/// The settings that MODE SENSE reports.
 fn mode(c: &LuConfig) -> impl PartialEq + '_ {
     (c.write_cache, c.swp, c.descriptor_sense, c.read_only || c.is_protected, &c.mode_pages)
 }

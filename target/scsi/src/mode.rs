@@ -11,7 +11,7 @@ use crate::task::{Call, Job, Outcome};
 use crate::unit::State;
 use crate::{Input, IoOp, LogicalUnit, LuKind, Step};
 
-/// SBC-3 4.11.2 lets MODE SENSE through during a sanitize operation.
+/// SBC-3 4.11.2 allows MODE SENSE during a sanitize operation.
 const SENSE_NEEDS: Needs = UNIT_ANY_TIME;
 
 /// This module's commands.
@@ -162,7 +162,7 @@ fn select(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     Ok(Outcome::Job(Box::new(Select { change, stage: Stage::Hold })))
 }
 
-/// Header, block descriptors and pages; what they change together.
+/// Parses the header, block descriptors and pages into one combined change.
 fn parse_list(unit: &LogicalUnit, state: &State, list: &[u8], ten: bool) -> Result<LuChange, Sense> {
     let header = if ten { 8 } else { 4 };
     if list.len() < header {
@@ -182,7 +182,7 @@ fn parse_list(unit: &LogicalUnit, state: &State, list: &[u8], ten: bool) -> Resu
     Ok(change)
 }
 
-/// The size of unit and blocks cannot be set here.
+/// Checks a block descriptor. The capacity and block size cannot be changed.
 fn check_descriptor(unit: &LogicalUnit, d: &[u8], long: bool, at: usize, len_at: usize) -> Result<(), Sense> {
     let (blocks, all_ones, block) = match (d.len(), long) {
         (0, _) => return Ok(()),
@@ -199,7 +199,7 @@ fn check_descriptor(unit: &LogicalUnit, d: &[u8], long: bool, at: usize, len_at:
     Ok(())
 }
 
-/// One page at `at`; returns where the next begins.
+/// Parses the page at `at`, and returns the offset of the next one.
 fn parse_page(state: &State, list: &[u8], at: usize, change: &mut LuChange) -> Result<usize, Sense> {
     let short = || Sense::illegal(Asc::PARAMETER_LIST_LENGTH);
     let first = u8_at(list, at);
@@ -223,8 +223,7 @@ fn parse_page(state: &State, list: &[u8], at: usize, change: &mut LuChange) -> R
     }
 }
 
-/// Makes the change. Turning the write cache off waits for the writes that are under way, lets none begin, and puts
-/// what is cached on the medium before the change shows.
+/// Applies the change. Turning the write cache off first waits for writes in flight, blocks new ones, and flushes the cache.
 struct Select {
     change: LuChange,
     stage: Stage,
@@ -261,7 +260,7 @@ impl Job for Select {
             _ => {
                 call.unit().select(&self.change, call.at.nexus.id);
                 call.let_go();
-                // To initiators a failover is no loss of power.
+                // A clustered LUN persists the change, because to initiators a failover is not a power loss.
                 Ok(if call.unit().tie.get().is_some() { Step::Persist } else { Step::Done(call.good()) })
             }
         }

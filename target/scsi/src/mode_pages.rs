@@ -1,6 +1,6 @@
-//! Mode pages (SPC-4 7.5, SBC-3 6.5): their values, and which bits of them may change.
+//! Mode pages (SPC-4 7.5, SBC-3 6.5): their values, and which bits may change.
 //!
-//! Three bits follow the unit: WCE, SWP and D_SENSE. All else is fixed, or given by hand (tgt's `mode_page`).
+//! Three bits reflect the LUN's state: WCE, SWP and D_SENSE. All others are fixed, or configured manually (tgt's `mode_page`).
 
 use crate::config::{ConfigError, LuChange, ModePage};
 use crate::unit::State;
@@ -16,13 +16,13 @@ const WCE: u8 = 0x04;
 const D_SENSE: u8 = 0x04;
 const SWP: u8 = 0x08;
 
-/// Read-write error recovery: nothing is reallocated here, nothing retried.
+/// Read-write error recovery: no reallocation and no retries.
 const ERROR_RECOVERY: [u8; 10] = [0; 10];
 const DISCONNECT_RECONNECT: [u8; 14] = [0; 14];
 /// No prefetch limits, no cache segments.
 const CACHING_VALUES: [u8; 18] = [0, 0, 0xff, 0xff, 0, 0, 0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 0, 0, 0];
 /// TST 0: one task set for all nexuses. QUEUE ALGORITHM MODIFIER 1: unrestricted reordering. TAS 1: commands that another nexus
-/// aborts are answered.
+/// aborts get a status.
 const CONTROL_VALUES: [u8; 10] = [0, 0x10, 0, 0x40, 0, 0, 0xff, 0xff, 0, 0];
 /// Control extension: no timestamp, no implicit priorities; the longest sense data.
 const CONTROL_EXTENSION: [u8; 28] = {
@@ -55,7 +55,7 @@ fn built_in(kind: LuKind) -> &'static [(PageId, &'static [u8])] {
     }
 }
 
-/// Which values of the pages to give (SPC-4 6.11.1, PC field).
+/// Which values of the pages to return (SPC-4 6.11.1, PC field).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Values {
     Current,
@@ -63,7 +63,7 @@ pub(crate) enum Values {
     Default,
 }
 
-/// Every page of the unit, ascending.
+/// All pages of the LUN, in ascending order.
 pub(crate) fn list(state: &State) -> Vec<PageId> {
     let mut ids: Vec<PageId> = built_in(state.config.kind).iter().map(|p| p.0).collect();
     ids.extend(state.config.mode_pages.iter().map(|p| (p.page, p.subpage)));
@@ -113,14 +113,14 @@ pub(crate) fn page(state: &State, id: PageId, values: Values) -> Option<Vec<u8>>
     Some(out)
 }
 
-/// Why the parameters of a page are not taken: the byte and bit that may not change, or the length.
+/// Why a page's parameters were rejected: a wrong length, or the byte and bit that must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rejected {
     Length,
     Bit(usize, u8),
 }
 
-/// What new parameters of a page change.
+/// Validates a page's new parameters, and adds their effect to `into`.
 pub(crate) fn change(state: &State, id: PageId, new: &[u8], into: &mut LuChange) -> Result<(), Rejected> {
     let (current, mask) =
         match (parameters(state, id, Values::Current), parameters(state, id, Values::Changeable)) {
@@ -145,7 +145,7 @@ pub(crate) fn change(state: &State, id: PageId, new: &[u8], into: &mut LuChange)
     Ok(())
 }
 
-/// Reads tgt's `mode_page` parameter: `page:subpage:length:byte:byte...`, numbers decimal or 0x hexadecimal.
+/// Parses tgt's `mode_page` parameter: `page:subpage:length:byte:byte...`, with decimal or 0x hexadecimal numbers.
 pub fn parse_mode_page(text: &str) -> Result<ModePage, ConfigError> {
     let bad = |why| ConfigError::ModePage { page: 0, subpage: 0, why };
     let number = |part: &str| -> Result<u16, ConfigError> {
@@ -177,10 +177,10 @@ pub fn parse_mode_page(text: &str) -> Result<ModePage, ConfigError> {
     Ok(out)
 }
 
-/// Pages given by hand, at most.
+/// Maximum number of manually configured pages.
 pub(crate) const PAGES_BY_HAND_MAX: usize = 32;
 
-/// Whether a page may be given by hand.
+/// Validates a manually configured page.
 pub(crate) fn check(p: &ModePage) -> Result<(), ConfigError> {
     let (page, subpage) = (p.page, p.subpage);
     let refuse = |why| Err(ConfigError::ModePage { page, subpage, why });
@@ -196,7 +196,7 @@ pub(crate) fn check(p: &ModePage) -> Result<(), ConfigError> {
     }
 }
 
-/// Takes over WCE, SWP and D_SENSE where a page given by hand has them.
+/// Adopts WCE, SWP and D_SENSE if a manually configured page contains them.
 pub(crate) fn adopt(config: &mut LuConfig, p: &ModePage) {
     let bit = |at: usize, mask: u8| p.data.get(at).is_some_and(|b| b & mask != 0);
     match (p.page, p.subpage) {

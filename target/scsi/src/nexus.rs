@@ -1,4 +1,4 @@
-//! What a nexus is to one logical unit.
+//! The state of one nexus on one logical unit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,14 +7,14 @@ use crate::forcing::Telling;
 use crate::lending::Host;
 use crate::{LogicalUnit, Nexus};
 
-/// A nexus and a unit, as the tasks of the nexus hold it.
+/// A nexus attached to a LUN, shared by the nexus's tasks.
 #[derive(Debug)]
 pub(crate) struct Attached {
     pub(crate) unit: Arc<LogicalUnit>,
     pub(crate) nexus: Nexus,
-    /// The unit's epoch at which reads, and writes, of this nexus passed every check; 0 is never.
+    /// The LUN epochs at which reads and writes of this nexus last passed every check. 0 means never.
     clear: [AtomicU64; 2],
-    /// What the nexus was told of failed flushes.
+    /// The flush failures that were reported to the nexus.
     pub(crate) told: Arc<Telling>,
     pub(crate) host: Host,
 }
@@ -32,21 +32,20 @@ impl Attached {
         self.clear[usize::from(write)].load(Ordering::Relaxed) == epoch
     }
 
-    /// Remembers that it did.
+    /// Records that a command of this class passed every check at `epoch`.
     pub(crate) fn set_clear(&self, write: bool, epoch: u64) {
         self.clear[usize::from(write)].store(epoch, Ordering::Relaxed);
     }
 }
 
-/// A session's hold on a logical unit; owned by the session's thread. Its nexus stays known to the unit until
-/// [`LogicalUnit::detach`].
+/// A session's handle to a logical unit, owned by the session's thread. The nexus stays attached until [`LogicalUnit::detach`].
 #[derive(Debug)]
 pub struct ItNexusLun {
     pub(crate) attached: Arc<Attached>,
 }
 
 impl ItNexusLun {
-    /// The unit.
+    /// The logical unit.
     pub fn unit(&self) -> &Arc<LogicalUnit> {
         &self.attached.unit
     }

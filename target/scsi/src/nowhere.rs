@@ -1,4 +1,4 @@
-//! Commands to a LUN that has no unit (SPC-4 6.6.2, SAM-5 5.11).
+//! Commands to a LUN that has no logical unit (SPC-4 6.6.2, SAM-5 5.11).
 
 use crate::cdb::{be16, u8_at};
 use crate::inquiry::nothing_there;
@@ -6,8 +6,8 @@ use crate::primary::luns_reply;
 use crate::sense::{Asc, Refusal, Sense};
 use crate::{Command, DataIn, Inventory, Reply, Status};
 
-/// The reply to `command`: INQUIRY says that nothing is there, REPORT LUNS lists what is, REQUEST SENSE and all else
-/// tell that the unit is not supported.
+/// The reply to `command`. INQUIRY reports that no device is present, and REPORT LUNS lists the existing LUNs. REQUEST SENSE and
+/// all other commands report LOGICAL UNIT NOT SUPPORTED.
 pub fn no_such_lun(command: &Command, inventory: &dyn Inventory) -> Reply {
     let cdb = &command.cdb[..];
     let not_supported = Sense::illegal(Asc::LOGICAL_UNIT_NOT_SUPPORTED);

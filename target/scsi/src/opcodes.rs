@@ -1,5 +1,5 @@
-//! The command table: which commands there are, what their CDBs may carry, and what each needs before it may run.
-//! Dispatch, the checks before it, and REPORT SUPPORTED OPERATION CODES all read this table.
+//! The command table: the supported commands, the CDB bits that each allows, and its preconditions. Dispatch, the checks before
+//! it, and REPORT SUPPORTED OPERATION CODES all use this table.
 
 use std::sync::LazyLock;
 
@@ -10,30 +10,30 @@ use crate::{LuConfig, LuKind};
 /// What a command does to the medium, as reservations see it (SPC-4 table 67, SBC-3 table 13).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// Allowed whatever is reserved.
+    /// Allowed under any reservation.
     Always,
-    /// Reads the medium or the unit's state: conflicts with Exclusive Access of others.
+    /// Reads the medium or the LUN's state. Conflicts with another nexus's Exclusive Access reservation.
     Read,
-    /// Changes the medium or the unit's state: conflicts with every reservation of others.
+    /// Changes the medium or the LUN's state. Conflicts with any reservation of another nexus.
     Write,
-    /// Decides for itself (persistent reservation commands, RESERVE, RELEASE).
+    /// The handler checks for conflicts itself (persistent reservation commands, RESERVE, RELEASE).
     Own,
 }
 
-/// What a command needs of the unit, and what it ignores.
+/// A command's preconditions, and the conditions that it ignores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Needs {
-    /// Runs although a unit attention is pending, and leaves it (SAM-5 5.14.2).
+    /// Runs despite a pending unit attention, and leaves it pending (SAM-5 5.14.2).
     pub(crate) ignores_attention: bool,
     /// Needs the medium: online, loaded, started.
     pub(crate) medium: bool,
-    /// Refused where the unit is write-protected.
+    /// Refused if the LUN is write-protected.
     pub(crate) writable: bool,
     /// Runs while a sanitize operation is in progress (SBC-3 4.11.2).
     pub(crate) during_sanitize: bool,
-    /// Exists on a unit without medium too (controller).
+    /// Also supported by a LUN without a medium (the controller).
     pub(crate) any_kind: bool,
-    /// Exists on thin-provisioned units alone.
+    /// Supported only by thin-provisioned LUNs.
     pub(crate) thin: bool,
 }
 
@@ -46,7 +46,7 @@ pub(crate) const INFORM: Needs = Needs {
     any_kind: true,
     thin: false,
 };
-/// Tells of, or changes, the unit and not the medium.
+/// Reports or changes the LUN's state, not the medium.
 pub(crate) const UNIT: Needs = Needs {
     ignores_attention: false,
     medium: false,
@@ -65,20 +65,21 @@ pub(crate) const WRITES: Needs = Needs { writable: true, ..READS };
 /// One command.
 pub(crate) struct Entry {
     pub(crate) opcode: u8,
-    /// SERVICE ACTION, where the operation code has them: in bits 4-0 of byte 1.
+    /// SERVICE ACTION (bits 4-0 of byte 1), if the operation code has one.
     pub(crate) service_action: Option<u16>,
     pub(crate) name: &'static str,
-    /// CDB USAGE DATA (SPC-4 6.35.3): the operation code, then the bits that are evaluated. As long as the CDB.
+    /// CDB USAGE DATA (SPC-4 6.35.3): the operation code, followed by the bits that are evaluated. It has the same length as the
+    /// CDB.
     pub(crate) usage: &'static [u8],
     pub(crate) access: Access,
     pub(crate) needs: Needs,
-    /// Nominal and recommended time, seconds (SPC-4 6.35.4); 0: not reported.
+    /// The nominal and recommended timeout in seconds (SPC-4 6.35.4), or 0 if not reported.
     pub(crate) seconds: u16,
     pub(crate) handler: Handler,
 }
 
 impl Entry {
-    /// Whether a unit that is configured like that has the command.
+    /// Whether a LUN with this configuration supports the command.
     pub(crate) fn exists(&self, config: &LuConfig) -> bool {
         let needs = self.needs;
         (needs.any_kind || config.kind == LuKind::Disk)
@@ -86,21 +87,21 @@ impl Entry {
             && !self.is_for_one_node(config)
     }
 
-    /// Whether the command leaves something that only this node would know and go by, where others have to.
+    /// Whether the command would create state that only this node knows, although other nodes must obey it.
     fn is_for_one_node(&self, config: &LuConfig) -> bool {
         match (self.opcode, self.service_action) {
-            // A reservation, exclusion of other writes.
+            // Reservations, and the exclusion of other writes.
             (0x16 | 0x17 | 0x56 | 0x57 | 0x5e | 0x5f | 0x89 | 0x8b | 0x9c, _) => config.is_out_of_touch(),
-            // The state of a format, mode parameters.
+            // Format state and mode parameters.
             (0x04 | 0x48 | 0x15 | 0x55, _) => config.at_once,
-            // States of ports.
+            // Port states.
             (0xa4, Some(0x0a)) => config.at_once || config.is_tied,
             _ => false,
         }
     }
 
-    /// Whether the command changes what the unit is to other nexuses, and not its data: mode parameters, registrations, states of
-    /// ports, the medium's place.
+    /// Whether the command changes the LUN for other nexuses without changing its data: mode parameters, registrations, port
+    /// states, or loading and ejecting.
     pub(crate) fn steers(&self, cdb: &[u8]) -> bool {
         match self.opcode {
             0x15 | 0x55 | 0x5f | 0xa4 => true,
@@ -110,7 +111,8 @@ impl Entry {
         }
     }
 
-    /// Whether the command is an ordinary read (false) or write (true) of the medium: all of a class pass the same checks.
+    /// Whether the command is an ordinary read (false) or write (true) of the medium. All commands of a class pass the same
+    /// checks.
     pub(crate) fn class(&self) -> Option<bool> {
         match (self.access, self.needs.writable) {
             _ if !self.needs.medium || self.needs.ignores_attention => None,
@@ -122,7 +124,7 @@ impl Entry {
     }
 }
 
-/// The commands by operation code, those of one code in order of service action.
+/// The commands indexed by operation code, and sorted by service action within each.
 static INDEX: LazyLock<Vec<Vec<&'static Entry>>> = LazyLock::new(|| {
     let mut index: Vec<Vec<&Entry>> = (0..256).map(|_| Vec::new()).collect();
     for entry in crate::commands::TABLES.iter().flat_map(|t| t.iter()) {
@@ -156,7 +158,7 @@ pub(crate) fn known_opcode(opcode: u8) -> bool {
     !INDEX[usize::from(opcode)].is_empty()
 }
 
-/// What the standards call the command of a CDB.
+/// The standard name of a CDB's command.
 pub fn command_name(cdb: &[u8]) -> Option<&'static str> {
     find(cdb).map(|e| e.name)
 }

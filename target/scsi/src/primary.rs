@@ -1,4 +1,4 @@
-//! Commands of every unit (SPC-4 6): TEST UNIT READY, REQUEST SENSE, REPORT LUNS.
+//! Commands that every LUN supports (SPC-4 6): TEST UNIT READY, REQUEST SENSE, REPORT LUNS.
 
 use crate::cdb::{Builder, be32, flag, u8_at};
 use crate::opcodes::{Access, Entry, INFORM, UNIT_ANY_TIME};
@@ -45,7 +45,7 @@ fn test_unit_ready(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     Ok(Outcome::Good)
 }
 
-/// SPC-4 6.39: a pending unit attention, else why the unit is not ready, else what goes on.
+/// SPC-4 6.39. Reports a pending unit attention, or else why the LUN is not ready, or else the operation in progress.
 fn request_sense(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let descriptor = flag(call.cdb(), 1, 0);
     let allocation_len = u32::from(u8_at(call.cdb(), 4));
@@ -75,7 +75,7 @@ fn report_luns(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
 /// The list that a REPORT LUNS asks for, and its allocation length.
 pub(crate) fn luns_reply(cdb: &[u8], luns: &[u64]) -> Result<(Vec<u8>, u32), Sense> {
     let allocation_len = be32(cdb, 6);
-    // Room for a header and one LUN (SPC-4 6.33).
+    // The allocation length must cover a header and one LUN (SPC-4 6.33).
     if allocation_len < 16 {
         return Err(Sense::field(6));
     }

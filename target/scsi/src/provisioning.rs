@@ -1,7 +1,7 @@
 //! UNMAP, WRITE SAME and GET LBA STATUS (SBC-3 5.6, 5.28, 5.44, 5.45).
 //!
-//! Where what the device discards reads as zeroes, LBPRZ is 1, and unmapping is writing zeroes that may free space. Elsewhere it
-//! is a discard and nothing more: zeroes would take space where some was to be freed.
+//! If discarded blocks read as zeroes on the device, LBPRZ is 1, and unmapping is a zero write that may free space. Otherwise it
+//! is a plain discard, because writing zeroes would allocate the space that was meant to be freed.
 
 use block::{Bufs, Extent, ExtentState, IoErrorKind};
 
@@ -77,7 +77,7 @@ fn unmap(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
         return Err(Sense::parameter(2).into());
     }
     let (mut ranges, mut sum) = (Vec::new(), 0u64);
-    // What is left of an incomplete descriptor is ignored (SBC-3 5.28.2).
+    // An incomplete last descriptor is ignored (SBC-3 5.28.2).
     for (i, d) in descriptors.chunks_exact(16).enumerate() {
         let span = Span { lba: be64(d, 0), blocks: u64::from(be32(d, 8)) };
         sum += span.blocks;
@@ -119,7 +119,8 @@ fn write_same(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let mut span = Span::of(cdb);
     span.check(call.unit())?;
     if span.blocks == 0 {
-        // To the end of the unit; but WSNZ is 1 where a slip of that kind would unmap it all.
+        // A count of 0 means to the end of the LUN. Thin LUNs refuse it (WSNZ is 1), because such a mistake could unmap
+        // everything.
         if thin {
             return Err(Sense::field(Span::count_at(cdb)).into());
         }
@@ -131,12 +132,12 @@ fn write_same(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let block = take_exactly(call, if no_data { 0 } else { 1 << call.unit().shift })?;
     let block: Vec<u8> = block.iter().flat_map(|b| b.iter().copied()).collect();
     let range = span.bytes(call.unit());
-    // Reads shall give what was sent, unmapped or not (SBC-3 5.44): only zeroes can be unmapped.
+    // Reads must return the data that was sent, unmapped or not (SBC-3 5.44), so only zeroes can be unmapped.
     let fill = if block.iter().all(|&b| b == 0) { Fill::Zeroes { unmap } } else { Fill::Pattern(block) };
     Ok(Outcome::Job(Box::new(Cover { hull: range, ranges: vec![range], fill, stage: Stage::Work })))
 }
 
-/// Bytes of a pattern that are written at once.
+/// The number of bytes of a pattern written per operation.
 const PIECE: u64 = 1 << 20;
 
 enum Stage {
@@ -144,20 +145,20 @@ enum Stage {
     Flush,
 }
 
-/// What ranges are covered with.
+/// What the ranges are filled with.
 enum Fill {
-    /// Zeroes in whatever way the device makes them.
+    /// Zeroes, by whatever means the device has.
     Zeroes { unmap: bool },
     /// This block, written as data.
     Pattern(Vec<u8>),
-    /// The content does not matter any more.
+    /// Nothing: the ranges are discarded, and their content no longer matters.
     Nothing,
 }
 
-/// Covers ranges with one thing.
+/// Fills ranges with the same content.
 struct Cover {
     hull: Range,
-    /// What is left to do, last first.
+    /// The remaining ranges, processed from last to first.
     ranges: Vec<Range>,
     fill: Fill,
     stage: Stage,
@@ -171,11 +172,11 @@ impl Job for Cover {
             Input::Woken if !call.holds() => Ok(Step::Wait),
             Input::Io { result: Err(e), .. } => {
                 match self.fill {
-                    // A device that cannot write zeroes by itself can write them as data.
+                    // If the device has no write-zeroes operation, write the zeroes as data.
                     Fill::Zeroes { .. } if e.kind == IoErrorKind::Unsupported => {
                         self.fill = Fill::Pattern(vec![0; 1 << shift]);
                     }
-                    // One that discards nothing may leave everything as it is (SBC-3 4.7.3.4).
+                    // A device without discard may leave everything unchanged (SBC-3 4.7.3.4).
                     Fill::Nothing if e.kind == IoErrorKind::Unsupported => self.advance(),
                     _ => return Err(Sense::from_io(&e, true, shift).into()),
                 }
@@ -194,7 +195,7 @@ impl Job for Cover {
 }
 
 impl Cover {
-    /// What one operation does of the last range.
+    /// The part of the last range that the next operation covers.
     fn piece(&self) -> Option<Range> {
         let r = *self.ranges.last()?;
         let len = if matches!(self.fill, Fill::Pattern(_)) { PIECE } else { u64::MAX };
@@ -237,7 +238,7 @@ impl Cover {
     }
 }
 
-/// Bytes that the first question about the map covers; later ones cover twice as many while little is found.
+/// The number of bytes that the first map query covers. The window doubles while few extents are found.
 const WINDOW: u64 = 64 << 20;
 
 /// SBC-3 5.6.
@@ -281,7 +282,7 @@ impl Job for Status {
             let few = extents.len() <= 64;
             let covered = extents.iter().map(|e| e.offset.saturating_add(e.len)).max().unwrap_or(0);
             if covered <= self.at {
-                // The device knows nothing of what follows: taken as stored.
+                // The device has no information about the rest, so report it as mapped.
                 self.join(
                     Extent { offset: self.at, len: self.end - self.at, state: ExtentState::Mapped },
                     shift,
@@ -298,7 +299,7 @@ impl Job for Status {
                 self.window = self.window.saturating_mul(2);
             }
         }
-        // One more than asked for, since the last may yet grow.
+        // Collect one extent more than requested, because the last one may still grow.
         if self.at < self.end && self.found.len() <= self.max {
             let len = self.window.min(self.end - self.at);
             return Ok(Step::Io { on: None, op: IoOp::Map { offset: self.at, len } });
@@ -313,7 +314,7 @@ impl Job for Status {
 }
 
 impl Status {
-    /// Adds an extent in whole blocks: a block that is stored in part is mapped.
+    /// Adds an extent in whole blocks. A partly mapped block counts as mapped.
     fn join(&mut self, e: Extent, shift: u32) {
         let block = 1u64 << shift;
         let (mut start, mut end) = (e.offset, e.offset.saturating_add(e.len).min(self.end));

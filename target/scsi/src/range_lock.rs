@@ -1,20 +1,20 @@
-//! Ranges of blocks that are being changed, so that atomic commands are atomic (SBC-3 4.23, 5.2, 5.20).
+//! A lock on the block ranges that are being changed, which makes atomic commands atomic (SBC-3 4.23, 5.2, 5.20).
 //!
-//! A write holds its range shared; COMPARE AND WRITE, ORWRITE and WRITE ATOMIC hold theirs exclusively. Who conflicts
-//! waits in order of arrival, and conflicts with those before it whether they hold or wait, so that nobody starves.
+//! A write locks its range shared. COMPARE AND WRITE, ORWRITE and WRITE ATOMIC lock theirs exclusively. Conflicting requests wait
+//! in order of arrival. A request conflicts with earlier ones whether they are granted or waiting, so nobody starves.
 //!
 //! ```text
 //!   acquire ──▶ Held ──────────────▶ release
 //!          └──▶ Waiting ──▶ granted ──▶ (waker called) ──▶ release
 //! ```
 //!
-//! Without exclusive holders and without waiters, shared acquire and release look at nothing but their own slot.
+//! While there are no exclusive holders and no waiters, a shared acquire or release touches only its own slot.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::Waker;
 
-/// First byte and the byte after the last.
+/// A byte range. `end` is exclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Range {
     pub(crate) start: u64,
@@ -27,7 +27,7 @@ impl Range {
     }
 }
 
-/// What was acquired, or is waited for. Give it back with [`RangeLock::release`].
+/// A granted or pending lock. Release it with [`RangeLock::release`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ticket {
     slot: usize,
@@ -37,9 +37,9 @@ pub(crate) struct Ticket {
 struct Entry {
     range: Range,
     exclusive: bool,
-    /// Arrival.
+    /// The arrival sequence number.
     order: u64,
-    /// Present while it waits.
+    /// Set while the entry is waiting.
     waker: Option<Waker>,
 }
 
@@ -48,7 +48,7 @@ struct Table {
     slots: Vec<Option<Entry>>,
     free: Vec<usize>,
     orders: u64,
-    /// Entries that are exclusive, held or waiting.
+    /// The number of exclusive entries, granted or waiting.
     exclusives: usize,
     waiting: usize,
 }
@@ -91,7 +91,7 @@ impl Table {
     }
 }
 
-/// See the module.
+/// A fair reader-writer lock over byte ranges.
 #[derive(Default)]
 pub(crate) struct RangeLock(Mutex<Table>);
 
@@ -107,8 +107,8 @@ impl RangeLock {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Acquires `range`, or queues for it: then `waker` is called once when it was granted, and the second value is
-    /// false.
+    /// Acquires `range`, or queues for it. If the request is queued, the flag is false, and `waker` is called once when it is
+    /// granted.
     pub(crate) fn acquire(&self, range: Range, exclusive: bool, waker: &dyn Fn() -> Waker) -> (Ticket, bool) {
         let mut t = self.lock();
         t.orders += 1;
@@ -119,7 +119,7 @@ impl RangeLock {
         (ticket, !blocked)
     }
 
-    /// Acquires `range` shared, where that takes no waiting.
+    /// Acquires `range` shared, if that needs no waiting.
     pub(crate) fn share_now(&self, range: Range) -> Option<Ticket> {
         let mut t = self.lock();
         t.orders += 1;
@@ -128,7 +128,7 @@ impl RangeLock {
         (!blocked).then(|| t.insert(Entry { range, exclusive: false, order, waker: None }))
     }
 
-    /// Gives back what is held, or leaves the queue. A ticket that was given back before changes nothing.
+    /// Releases a lock, or cancels a queued request. Releasing a ticket again has no effect.
     pub(crate) fn release(&self, ticket: Ticket) {
         let wakers = {
             let mut t = self.lock();
@@ -153,7 +153,7 @@ impl RangeLock {
         self.lock().slots.iter().all(Option::is_none)
     }
 
-    /// Whether the ticket is held by now.
+    /// Whether the ticket has been granted.
     pub(crate) fn granted(&self, ticket: Ticket) -> bool {
         let t = self.lock();
         t.slots

@@ -1,5 +1,5 @@
-//! START STOP UNIT and PREVENT ALLOW MEDIUM REMOVAL (SBC-3 5.25, SPC-4 6.15), and the defect lists that a unit without
-//! defects has (SBC-3 5.17, 5.18).
+//! START STOP UNIT and PREVENT ALLOW MEDIUM REMOVAL (SBC-3 5.25, SPC-4 6.15), and the defect lists, which are always empty (SBC-3
+//! 5.17, 5.18).
 
 use crate::cdb::{Builder, be16, be32, flag, u8_at};
 use crate::opcodes::{Access, Entry, Needs, READS, UNIT};
@@ -53,8 +53,8 @@ pub(crate) const COMMANDS: &[Entry] = &[
     },
 ];
 
-/// There is no motor: START and power conditions change nothing, STOP puts the cache on the medium, and LOEJ without a
-/// power condition loads and ejects.
+/// There is no motor, so START and power conditions change nothing. STOP flushes the cache, and LOEJ without a power condition
+/// loads or ejects.
 fn start_stop(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let cdb = call.cdb();
     let power_condition = u8_at(cdb, 4) >> 4;
@@ -66,7 +66,7 @@ fn start_stop(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     if load_eject && !unit.lock().config.removable {
         return Err(Sense::field_bit(4, 1).into());
     }
-    // Prevented is LOEJ either way: a medium may not be changed.
+    // Preventing removal blocks LOEJ in both directions, because the medium must not be changed.
     if load_eject && unit.removal_prevented() {
         return Err(Sense::illegal(Asc::REMOVAL_PREVENTED).into());
     }
@@ -86,7 +86,7 @@ fn start_stop(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     Ok(Outcome::Job(Box::new(Stop { eject: load_eject })))
 }
 
-/// Puts the cache on the medium, then ejects.
+/// Flushes the cache, and then ejects if requested.
 struct Stop {
     eject: bool,
 }
@@ -107,7 +107,7 @@ impl Job for Stop {
 }
 
 impl LogicalUnit {
-    /// Takes the medium out, unless somebody prevents it.
+    /// Ejects the medium, unless a nexus prevents removal.
     fn eject(&self) -> Result<(), Sense> {
         let mut state = self.lock();
         if state.nexuses.values().any(|n| n.prevents_removal) {
@@ -119,7 +119,7 @@ impl LogicalUnit {
         Ok(())
     }
 
-    /// Puts the medium in; the other nexuses hear of it.
+    /// Loads the medium, and raises a unit attention for the other nexuses.
     fn load(&self, by: NexusId) {
         let mut state = self.lock();
         if std::mem::take(&mut state.ejected) {
@@ -143,7 +143,7 @@ fn prevent_allow(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     Ok(Outcome::Good)
 }
 
-/// An empty list of the kind and in the format that was asked for: byte 1 of the reply repeats them.
+/// Returns an empty list of the requested kind and format, which byte 1 of the reply repeats.
 fn defects_10(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let cdb = call.cdb();
     let mut b = Builder::default();

@@ -1,4 +1,4 @@
-//! What the unit can do: REPORT SUPPORTED OPERATION CODES and TASK MANAGEMENT FUNCTIONS (SPC-4 6.35, 6.36).
+//! The LUN's capabilities: REPORT SUPPORTED OPERATION CODES and TASK MANAGEMENT FUNCTIONS (SPC-4 6.35, 6.36).
 
 use crate::cdb::{Builder, be16, be32, flag, u8_at};
 use crate::opcodes::{self, Access, Entry, UNIT_ANY_TIME};
@@ -47,7 +47,7 @@ fn operation_codes(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
                 _ => {}
             }
             let wanted = with_action.then_some(action);
-            // Of a command without service actions there is no action but 0.
+            // For a command without service actions, only action 0 exists.
             let exists = with_action || action == 0 || option == 1;
             let found = opcodes::table()
                 .filter(here)

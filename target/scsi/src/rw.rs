@@ -1,5 +1,5 @@
-//! READ and WRITE of all sizes (SBC-3 5.9 to 5.13, 5.34 to 5.39): the fast path. No allocation; a write takes its range
-//! shared, a read looks whether an atomic write went on meanwhile and then reads once more with the range held.
+//! READ and WRITE of all sizes (SBC-3 5.9 to 5.13, 5.34 to 5.39). This is the hot path, and does not allocate. A write locks its
+//! range shared. A read checks whether an atomic write ran concurrently, and if so reads again with the range locked.
 
 use base::limits::TRANSFER_BYTES_MAX;
 use block::Bufs;
@@ -30,7 +30,7 @@ const fn entry(
     }
 }
 
-/// Bits of byte 1: RDPROTECT or WRPROTECT, DPO, FUA, and the obsolete FUA_NV, which is taken and ignored.
+/// Bits of byte 1: RDPROTECT or WRPROTECT, DPO, FUA, and the obsolete FUA_NV, which is accepted and ignored.
 const FLAGS: u8 = 0xfa;
 
 /// This module's commands.
@@ -57,7 +57,7 @@ pub(crate) const COMMANDS: &[Entry] = &[
     entry(0xaa, "WRITE(12)", &[0xaa, FLAGS, 255, 255, 255, 255, 255, 255, 255, 255, 0x1f, 0x04], true, write),
 ];
 
-/// LOGICAL BLOCK ADDRESS and the number of blocks, of a CDB in the usual layout of its size.
+/// The LOGICAL BLOCK ADDRESS and block count of a CDB with the usual layout for its size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
     pub(crate) lba: u64,
@@ -78,7 +78,7 @@ impl Span {
         }
     }
 
-    /// Byte of the CDB where the number of blocks begins.
+    /// The offset of the block count in the CDB.
     pub(crate) fn count_at(cdb: &[u8]) -> usize {
         match u8_at(cdb, 0) >> 5 {
             0 => 4,
@@ -88,7 +88,7 @@ impl Span {
         }
     }
 
-    /// Whether all of it lies on the unit; an empty span must begin on it too (SBC-3 4.4.2).
+    /// Checks that the span lies within the LUN. Even an empty span must begin within it (SBC-3 4.4.2).
     pub(crate) fn check(self, unit: &LogicalUnit) -> Result<(), Sense> {
         let size = unit.blocks();
         if self.lba >= size {
@@ -100,13 +100,13 @@ impl Span {
         Ok(())
     }
 
-    /// As bytes; the span has been checked.
+    /// The span as a byte range. The span must have been checked.
     pub(crate) fn bytes(self, unit: &LogicalUnit) -> Range {
         Range { start: self.lba << unit.shift, end: (self.lba + self.blocks) << unit.shift }
     }
 }
 
-/// The span of a command that transfers its blocks, checked against the unit and MAXIMUM TRANSFER LENGTH.
+/// The span of a command that transfers its blocks, checked against the LUN and MAXIMUM TRANSFER LENGTH.
 pub(crate) fn transfer_span(call: &Call<'_>) -> Result<Span, Sense> {
     let span = Span::of(call.cdb());
     span.check(call.unit())?;
@@ -121,13 +121,13 @@ pub(crate) fn no_protection(cdb: &[u8]) -> Result<(), Sense> {
     if u8_at(cdb, 1) & 0xe0 == 0 { Ok(()) } else { Err(Sense::field_bit(1, 7)) }
 }
 
-/// FUA. Whoever writes also asks whether the write cache is on ([`LogicalUnit::write_through`]), once it holds its
-/// range, so that no write that began with the cache on ends after it was turned off.
+/// Whether the CDB sets FUA. A writer must also check [`LogicalUnit::write_through`] after locking its range, so that no cached
+/// write completes after the cache was turned off.
 pub(crate) fn asks_fua(cdb: &[u8]) -> bool {
     !is_six(cdb) && flag(cdb, 1, 3)
 }
 
-/// The six-byte commands have neither FUA nor protection: their byte 1 is address.
+/// The six-byte commands have neither FUA nor protection bits, because their byte 1 is part of the address.
 fn is_six(cdb: &[u8]) -> bool {
     u8_at(cdb, 0) < 0x20
 }
@@ -136,8 +136,8 @@ fn sent(call: &Call<'_>) -> u64 {
     call.command.data_out.iter().map(|b| b.len() as u64).sum()
 }
 
-/// The write data, at most `len` bytes of it. Where the initiator sent fewer, those blocks are taken that are whole, and
-/// the residual tells of the rest (FCP-4 9.4.2 case a, RFC 7143 11.4.5.1); a part of a block is refused (case b).
+/// Takes at most `len` bytes of write data. If the initiator sent less, the whole blocks are taken and the residual reports the
+/// rest (FCP-4 9.4.2 case a, RFC 7143 11.4.5.1). A partial block is refused (case b).
 pub(crate) fn take_blocks(call: &mut Call<'_>, len: u64) -> Result<Bufs, Refusal> {
     call.transfer_len = Some(len);
     if sent(call) < len && !sent(call).is_multiple_of(1 << call.unit().shift) {
@@ -148,7 +148,7 @@ pub(crate) fn take_blocks(call: &mut Call<'_>, len: u64) -> Result<Bufs, Refusal
     Ok(bufs)
 }
 
-/// Exactly `len` bytes of write data; a command that cannot be done in part is refused with any other number.
+/// Takes exactly `len` bytes of write data, for a command that cannot be executed in part. Any other amount is refused.
 pub(crate) fn take_exactly(call: &mut Call<'_>, len: u64) -> Result<Bufs, Refusal> {
     call.transfer_len = Some(len);
     if sent(call) != len {
@@ -157,7 +157,7 @@ pub(crate) fn take_exactly(call: &mut Call<'_>, len: u64) -> Result<Bufs, Refusa
     Ok(std::mem::take(&mut call.command.data_out))
 }
 
-/// Bytes in all.
+/// The total size of the buffers.
 pub(crate) fn total(bufs: &Bufs) -> u64 {
     bufs.iter().map(|b| b.len() as u64).sum()
 }
@@ -173,7 +173,7 @@ pub(crate) fn cut(bufs: &mut Bufs, len: u64) {
     });
 }
 
-/// A READ or WRITE on its way.
+/// A READ or WRITE in progress.
 pub(crate) struct Transfer {
     range: Range,
     kind: Kind,
@@ -183,7 +183,7 @@ enum Kind {
     Read {
         /// Bytes that the CDB asks for.
         total: u64,
-        /// Atomic writes that had ended when the read began.
+        /// The number of atomic writes that had ended when the read began.
         seen: u64,
         locked: bool,
     },
@@ -198,7 +198,7 @@ fn read(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let whole = span.bytes(call.unit());
     let total = whole.end - whole.start;
     call.transfer_len = Some(total);
-    // Blocks that the initiator does not take are not read.
+    // Do not read blocks beyond what the initiator accepts.
     let block = 1u64 << call.unit().shift;
     let wanted = total.min(u64::from(call.command.expected_in).next_multiple_of(block));
     let range = Range { start: whole.start, end: whole.start + wanted };
@@ -232,7 +232,7 @@ fn data(bufs: Bufs, total: u64) -> Reply {
 }
 
 impl Transfer {
-    /// The next step; [`Input::Start`] first.
+    /// Advances the transfer. The first input is [`Input::Start`].
     pub(crate) fn step(&mut self, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal> {
         match &mut self.kind {
             Kind::Read { total, seen, locked } => match input {

@@ -1,6 +1,8 @@
-//! Reservations of a unit that is a cluster's ([`crate::cluster`]). A command works out what they would be, and proposes that with the
-//! number of the state that it began from. Of several proposals for one number the first counts, and the others begin again. Each node
-//! that serves the unit installs it, tells its own nexuses, and aborts their tasks.
+//! Reservations of a clustered LUN ([`crate::cluster`]).
+//!
+//! A command computes the new reservations, and proposes them with the number of the state that it started from. If several
+//! proposals have the same number, the first wins and the others start again. Each node that serves the LUN installs the result,
+//! notifies its own nexuses, and aborts their tasks.
 
 use std::sync::Arc;
 
@@ -12,10 +14,10 @@ use crate::sense::Refusal;
 use crate::task::{Call, Job, Outcome};
 use crate::{InitiatorPort, Input, LogicalUnit, NexusId, Step};
 
-/// Registrations of such a unit: with the longest names they fit one message of a cluster.
+/// Maximum number of registrations of a clustered LUN. Even with the longest names, they fit into one cluster message.
 pub const REGISTRATIONS_MAX: usize = 512;
 
-/// Stands for a nexus of another node.
+/// A placeholder for a nexus on another node.
 const ELSEWHERE: NexusId = NexusId(u64::MAX);
 
 /// Persistent reservations with their generation, whether APTPL is set or not.
@@ -25,7 +27,7 @@ pub struct Registry {
     generation: u32,
     aptpl: bool,
     registrations: Vec<Registration>,
-    /// The type, and which registration holds it.
+    /// The reservation's type, and the index of the registration that holds it.
     reservation: Option<(u8, u16)>,
 }
 
@@ -50,12 +52,12 @@ impl Registry {
         self.registrations.iter().map(|r| r.key)
     }
 
-    /// The type of the reservation, where there is one.
+    /// The type of the reservation, if there is one.
     pub fn reservation(&self) -> Option<u8> {
         self.reservation.map(|(kind, _)| kind)
     }
 
-    /// Whether commands could have led to it; the text says why not.
+    /// Checks that commands could have produced this state. The error says what is wrong.
     pub fn check(&self) -> Result<(), &'static str> {
         if self.registrations.len() > REGISTRATIONS_MAX {
             return Err("more registrations than a unit has");
@@ -72,16 +74,16 @@ impl Registry {
     }
 }
 
-/// Who has the unit by RESERVE(6) or RESERVE(10).
+/// The holder of a RESERVE(6) or RESERVE(10) reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reserver {
     /// A nexus of this node.
     Here(NexusId),
-    /// One of another node.
+    /// A nexus of another node.
     Elsewhere,
 }
 
-/// The command behind a change, as far as others hear of it.
+/// The command that caused a change, as far as it affects other nexuses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cause {
     /// None of the following.
@@ -94,30 +96,30 @@ pub enum Cause {
     PreemptAndAbort,
 }
 
-/// What a command would make of the reservations.
+/// The reservations that would result from a command.
 #[derive(Clone, Debug)]
 pub struct Proposal {
-    /// The number of the state that it began from.
+    /// The number of the state that the command started from.
     pub base: u64,
-    /// Whose command it is.
+    /// The nexus that sent the command.
     pub by: NexusId,
-    /// Which command.
+    /// The kind of command.
     pub cause: Cause,
-    /// The persistent ones.
+    /// The resulting persistent reservations.
     pub registry: Registry,
-    /// That nexus has the unit by RESERVE(6) or RESERVE(10); otherwise nobody has.
+    /// Whether `by` holds a RESERVE(6) or RESERVE(10) reservation afterwards. If not, nobody does.
     pub reserves: bool,
 }
 
-/// What reservations know of their cluster.
+/// The cluster-related state of a LUN's reservations.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tied {
-    /// Of the state that was installed last.
+    /// The number of the last installed state.
     number: u64,
-    /// A change is not durable yet, or not known to all: nothing is told, and nothing proposed.
+    /// A change is not yet durable, or not yet known to all nodes. Until it is, nothing is reported or proposed.
     pub(super) is_unsettled: bool,
     pub(super) place: u16,
-    /// Target ports of all nodes, where several serve the unit.
+    /// The target ports of all nodes, if several serve the LUN.
     pub(super) ports: Vec<u16>,
 }
 
@@ -143,7 +145,7 @@ impl Reservations {
             port: r.via.group,
             key: r.key,
         };
-        // The one who reserved may have left an all registrants reservation; then any registrant names it.
+        // The nexus that created an all registrants reservation may have unregistered. Any registrant then stands in for it.
         let holder = |h: &Held| self.position(&h.initiator, h.via).unwrap_or(0) as u16;
         Registry {
             generation: self.generation,
@@ -182,7 +184,7 @@ impl Reservations {
         }
     }
 
-    /// Who hears what of the step to `registry` (SPC-4 5.12.11), which is made.
+    /// Switches to `registry`, and returns the unit attentions that the change causes (SPC-4 5.12.11).
     fn step_to(&mut self, registry: &Registry, cause: Cause) -> Vec<(NexusId, Attention)> {
         let (before, held) = (std::mem::take(&mut self.registrants), self.held.as_ref().map(|h| h.kind));
         self.take(registry);
@@ -207,8 +209,8 @@ impl Reservations {
 }
 
 impl LogicalUnit {
-    /// Makes true what the cluster has agreed on under `number`. `change` is the command that led there, and its nexus where that is
-    /// this node's. Gives the nexuses whose tasks are to be aborted.
+    /// Installs the state that the cluster agreed on as `number`. `change` is the command that caused it, with its nexus if that
+    /// is on this node. Returns the nexuses whose tasks must be aborted.
     pub fn install(
         &self,
         number: u64,
@@ -235,7 +237,7 @@ impl LogicalUnit {
         attentions.into_iter().map(|(id, _)| id).collect()
     }
 
-    /// All that was installed is durable, and known to all nodes.
+    /// Records that everything installed so far is durable and known to all nodes.
     pub fn settled(&self) {
         let shared = Arc::clone(&self.lock().reservations);
         shared.lock().tied.iter_mut().for_each(|tied| tied.is_unsettled = false);
@@ -243,10 +245,10 @@ impl LogicalUnit {
     }
 }
 
-/// A reservation command, from its CDB and its parameter list.
+/// Executes a reservation command from its CDB and parameter list.
 pub(super) type Command = fn(&mut Reservations, &Call<'_>, &[u8]) -> Result<(), Refused>;
 
-/// Proposes what a command makes of the reservations until the cluster agrees, or it is refused.
+/// Proposes a command's result until the cluster agrees or the command is refused.
 pub(super) struct Agree {
     command: Command,
     data: Vec<u8>,

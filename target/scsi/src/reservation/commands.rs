@@ -1,4 +1,4 @@
-//! The reservation commands as tasks, and the unit's durable state.
+//! The reservation commands as tasks, and the LUN's persisted state.
 
 use std::sync::Arc;
 
@@ -15,11 +15,11 @@ use crate::sense::{Asc, Key, Refusal, Sense};
 use crate::task::{Call, Job, Outcome, finish};
 use crate::{ConfigError, Input, LogicalUnit, NexusId, Step, Victims};
 
-/// Disks alone can be reserved.
+/// Only disks can be reserved.
 const NEEDS: Needs = Needs { any_kind: false, ..UNIT };
 /// The service action.
 const PREEMPT_AND_ABORT: u8 = 0x05;
-/// Bytes of a PERSISTENT RESERVE OUT parameter list: as many TransportIDs as there can be registrations.
+/// Maximum size of a PERSISTENT RESERVE OUT parameter list: one TransportID for each possible registration.
 const PARAMETERS_MAX: usize = 28 + base::limits::REGISTRATIONS_MAX * TransportId::BYTES_MAX;
 
 const fn entry(
@@ -32,7 +32,7 @@ const fn entry(
     Entry { opcode, service_action, name, usage, access: Access::Own, needs: NEEDS, seconds: 10, handler }
 }
 
-/// Entries of PERSISTENT RESERVE IN or OUT; in CDB USAGE DATA the service action stands as it is.
+/// Builds an entry for PERSISTENT RESERVE IN or OUT. CDB USAGE DATA contains the service action itself.
 macro_rules! persistent {
     (in $action:literal, $name:literal) => {
         entry(
@@ -54,7 +54,7 @@ macro_rules! persistent {
     };
 }
 
-/// What an extent reservation would use is ignored where EXTENT is 0 (SPC-2 7.21).
+/// The fields for extent reservations are ignored if EXTENT is 0 (SPC-2 7.21).
 const SHORT: [u8; 4] = [0, 0xff, 0xff, 0xff];
 
 /// This module's commands.
@@ -96,8 +96,8 @@ impl From<Refused> for Refusal {
     }
 }
 
-/// Changes the reservations, and moves the epoch of each unit of the disk where that changes what anybody may do.
-/// None while another change is on its way to the medium: the command waits for that one's end.
+/// Changes the reservations, and advances the epoch of each of the disk's LUNs if access rights changed. Returns `None` while
+/// another change is being persisted; the command must wait for it.
 fn change<T>(
     call: &Call<'_>,
     f: impl FnOnce(&mut Reservations) -> Result<T, Refused>,
@@ -105,7 +105,7 @@ fn change<T>(
     change_of(&reservations(call), call, f)
 }
 
-/// The same, of reservations that are looked up once: a unit may get others at any time.
+/// Like `change`, for reservations that the caller has already looked up. A LUN's reservations can be replaced at any time.
 fn change_of<T>(
     shared: &Shared,
     call: &Call<'_>,
@@ -161,7 +161,8 @@ fn persistent_in(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     }
 }
 
-/// A report while the medium may hold something else: it is told once a crash cannot take it back any more.
+/// A report made while stable storage may hold a different state. It is sent only once a crash can no longer undo what it
+/// reports.
 #[derive(Debug)]
 struct Tell {
     shared: Arc<Shared>,
@@ -210,8 +211,8 @@ fn persistent_out(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     Ok(Outcome::Job(Box::new(Settle { shared, effect, aborts })))
 }
 
-/// What must have happened before GOOD: first the change is durable, and true from then on; then the preempted nexuses' tasks
-/// are gone. It comes to its end also where the command is aborted.
+/// The steps before GOOD: first the change becomes durable and takes effect, and then the preempted nexuses' tasks are aborted.
+/// They run to completion even if the command is aborted.
 #[derive(Debug)]
 struct Settle {
     shared: Arc<Shared>,
@@ -225,7 +226,7 @@ impl Settle {
             self.shared.give_up();
             return Err(not_written(error));
         }
-        // Who lost a registration may have come back meanwhile, with a new session.
+        // A port that lost its registration may have reconnected with a new session in the meantime.
         let lost = self.shared.commit(ticket);
         self.shared.tell(&self.effect.attentions);
         if self.aborts {
@@ -268,23 +269,23 @@ impl Job for Settle {
     }
 }
 
-/// What a unit keeps over a restart of the daemon.
+/// The state of a LUN that survives a restart of the daemon.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Durable {
     persistent_reservations: Option<Image>,
-    /// A sanitize or format operation that has not ended.
+    /// An unfinished sanitize or format operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     interrupted: Option<Interrupted>,
 }
 
 impl LogicalUnit {
-    /// What must be on the medium before [`crate::Input::Persisted`]: persistent reservations, where APTPL is set. Whoever
-    /// writes it writes the states in the order in which they were taken.
+    /// The state that must be on stable storage before [`crate::Input::Persisted`]: persistent reservations, if APTPL is set. The
+    /// caller must write the states in the order in which it took them.
     pub fn durable_state(&self) -> Vec<u8> {
         let shared = Arc::clone(&self.lock().reservations);
         let (image, interrupted) = (shared.lock().image_to_keep(), shared.activity().interrupted());
-        // Texts, numbers and lists: there is nothing in it that serde_json refuses.
+        // Cannot fail: serde_json accepts strings, numbers and lists.
         serde_json::to_vec(&Durable { persistent_reservations: image, interrupted }).unwrap_or_default()
     }
 
@@ -294,7 +295,7 @@ impl LogicalUnit {
         shared.activity().interrupted().is_some() || shared.lock().image_to_keep().is_some()
     }
 
-    /// Takes over what [`LogicalUnit::durable_state`] gave, before the first command.
+    /// Restores the output of [`LogicalUnit::durable_state`], before the first command.
     pub fn restore(&self, bytes: &[u8]) -> Result<(), ConfigError> {
         let durable: Durable = serde_json::from_slice(bytes)
             .map_err(|e| ConfigError::State(format!("not a unit's state: {e}")))?;

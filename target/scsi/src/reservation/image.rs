@@ -1,5 +1,5 @@
-//! What survives a loss of power when APTPL is set (SPC-4 5.12.4): registrations and the reservation. The generation does
-//! not (6.15.2).
+//! The state that survives a power loss when APTPL is set (SPC-4 5.12.4): the registrations and the reservation, but not the
+//! generation (6.15.2).
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ const VERSION: u32 = 1;
 /// Longest iSCSI name, bytes (RFC 7143 4.2.7.1).
 const NAME_BYTES_MAX: usize = 223;
 
-/// The durable form.
+/// The persisted form of the reservations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Image {
@@ -28,7 +28,7 @@ struct RegistrationImage {
     /// Six bytes, as 12 hexadecimal digits.
     isid: String,
     portal_group: u16,
-    /// Where several targets have the disk.
+    /// The target's name, if several targets export the disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     target: Option<String>,
     /// Hexadecimal.
@@ -40,11 +40,11 @@ struct RegistrationImage {
 struct ReservationImage {
     #[serde(rename = "type")]
     kind: u8,
-    /// Index of the holder (of the one who reserved, for the all registrants types) among the registrations.
+    /// The index of the holder's registration. For the all registrants types, that of the nexus that reserved.
     holder: usize,
 }
 
-/// Why an image is not taken.
+/// Why an image cannot be restored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ImageError {
     /// Written by another version.
@@ -53,19 +53,19 @@ pub enum ImageError {
     /// More registrations than fit.
     #[error("persistent reservations: {0} registrations, at most {1} are possible")]
     TooMany(usize, usize),
-    /// A field of a registration.
+    /// A registration has an invalid field.
     #[error("persistent reservations: registration {0}: {1}")]
     Registration(usize, &'static str),
-    /// The reservation.
+    /// The reservation is invalid.
     #[error("persistent reservations: reservation: {0}")]
     Reservation(&'static str),
-    /// There are reservations already.
+    /// The LUN already has reservations.
     #[error("persistent reservations: the unit is in use, an image can only be restored before that")]
     InUse,
 }
 
 impl Reservations {
-    /// The state to make durable; `None` while APTPL is not set, when nothing is to survive.
+    /// The state to persist. `None` while APTPL is not set, because nothing is to survive then.
     pub fn image(&self) -> Option<Image> {
         if !self.aptpl {
             return None;
@@ -83,13 +83,13 @@ impl Reservations {
             .collect();
         let reservation = self.held.as_ref().map(|h| ReservationImage {
             kind: h.kind as u8,
-            // The one who reserved may have left an all registrants reservation; then any registrant names it.
+            // The nexus that created an all registrants reservation may have unregistered. Any registrant then stands in for it.
             holder: self.position(&h.initiator, h.via).unwrap_or(0),
         });
         Some(Image { version: VERSION, registrations, reservation })
     }
 
-    /// Takes a durable image over, before the first command.
+    /// Restores a persisted image, before the first command.
     pub fn restore(&mut self, image: &Image) -> Result<(), ImageError> {
         if !self.registrants.is_empty() || self.legacy.is_some() {
             return Err(ImageError::InUse);

@@ -1,7 +1,8 @@
 //! Reservations of one logical unit: SCSI-2 RESERVE and RELEASE (SPC-2 5.5) and persistent reservations (SPC-4 5.12).
 //!
-//! A pure machine. It knows which nexuses are present, who is registered and who holds what; a command changes it at once
-//! and says in an [`Effect`] whom to tell, whose tasks to abort and whether the change must become durable before GOOD.
+//! This is a pure state machine. It tracks the present nexuses, the registrations and the holder. A command changes it
+//! immediately, and returns an [`Effect`] that says whom to notify, whose tasks to abort, and whether the change must be durable
+//! before GOOD.
 //!
 //! ```text
 //!            REGISTER                  RESERVE, PREEMPT of the holder
@@ -13,15 +14,15 @@
 //!     └──────────── REGISTER key 0, PREEMPT, CLEAR: reservation ends ────┘
 //! ```
 //!
-//! Invariants ([`Reservations::check`] states them, tests hold them after every command):
-//! * a holder is registered; a reservation without a registrant does not exist;
-//! * no two registrations have the same initiator port and target port; no key is 0;
-//! * registrations are never more than the capacity;
-//! * a SCSI-2 reservation and a registration never exist together (SPC-2 5.5.1).
+//! Invariants ([`Reservations::check`] verifies them, and tests call it after every command):
+//! * A holder is registered, and there is no reservation without a registrant.
+//! * No two registrations have the same initiator port and target port, and no key is 0.
+//! * The number of registrations never exceeds the capacity.
+//! * A SCSI-2 reservation and a registration never exist together (SPC-2 5.5.1).
 //!
-//! A registration belongs to an initiator port (name and ISID) and a target port (target and portal group), not to a session: it
-//! outlives the session and applies again when the same port comes back (SPC-4 5.12.4). A disk may be exported by several
-//! targets, which share its reservations ([`shared`]).
+//! A registration belongs to an initiator port (name and ISID) and a target port (target and portal group), not to a session. It
+//! outlives the session, and applies again when the same port reconnects (SPC-4 5.12.4). Several targets may export one disk, and
+//! then share its reservations ([`shared`]).
 
 pub(crate) mod agreed;
 mod commands;
@@ -55,13 +56,13 @@ pub enum Kind {
     WriteExclusive = 1,
     /// Others may not read or write.
     ExclusiveAccess = 3,
-    /// Those who are not registered may not write.
+    /// Unregistered nexuses may not write.
     WriteExclusiveRegistrantsOnly = 5,
-    /// Those who are not registered may not read or write.
+    /// Unregistered nexuses may not read or write.
     ExclusiveAccessRegistrantsOnly = 6,
-    /// As registrants only, and every registrant is a holder.
+    /// Like the registrants only type, but every registrant is a holder.
     WriteExclusiveAllRegistrants = 7,
-    /// As registrants only, and every registrant is a holder.
+    /// Like the registrants only type, but every registrant is a holder.
     ExclusiveAccessAllRegistrants = 8,
 }
 
@@ -81,17 +82,17 @@ impl Kind {
         Kind::ALL.into_iter().find(|&k| k as u8 == code)
     }
 
-    /// Every registrant holds it.
+    /// Whether every registrant is a holder.
     pub fn all_registrants(self) -> bool {
         matches!(self, Kind::WriteExclusiveAllRegistrants | Kind::ExclusiveAccessAllRegistrants)
     }
 
-    /// Every registrant may do what the holder may (registrants only and all registrants types).
+    /// Whether every registrant has the holder's access (registrants only and all registrants types).
     pub fn registrants_pass(self) -> bool {
         !matches!(self, Kind::WriteExclusive | Kind::ExclusiveAccess)
     }
 
-    /// Reads are excluded too.
+    /// Whether the type also excludes reads.
     pub fn excludes_reads(self) -> bool {
         matches!(
             self,
@@ -141,22 +142,22 @@ pub enum Refusal {
     NoRegistrationResources,
 }
 
-/// What a successful command brings with it.
+/// The side effects of a successful command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Effect {
     /// Unit attentions to raise.
     pub attentions: Vec<(NexusId, Attention)>,
-    /// Nexuses whose tasks are aborted before the status goes out (PREEMPT AND ABORT); never the one that asked.
+    /// Nexuses whose tasks must be aborted before the status is sent (PREEMPT AND ABORT). Never includes the requesting nexus.
     pub abort: Vec<NexusId>,
-    /// The state must be durable before the status goes out; the number goes to [`Reservations::persisted`] then.
+    /// Set if the state must be durable before the status is sent. Afterwards, pass the number to [`Reservations::persisted`].
     pub persist: Option<u64>,
 }
 
-/// What one nexus may do at present: the column of the command table that applies to it.
+/// One nexus's current access: the column of the conflict table that applies to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum View {
-    /// Everything.
+    /// No restriction.
     #[default]
     Free = 0,
     /// Another nexus has a SCSI-2 reservation.
@@ -168,13 +169,13 @@ pub enum View {
 }
 
 impl View {
-    /// Whether the command must end with RESERVATION CONFLICT. RESERVE, RELEASE and the PERSISTENT RESERVE commands never do
-    /// here; the machine judges them itself.
+    /// Whether the command must end with RESERVATION CONFLICT. Always false for RESERVE, RELEASE and the PERSISTENT RESERVE
+    /// commands, which the state machine checks itself.
     pub fn conflicts(self, cdb: &[u8]) -> bool {
         self != View::Free && conflicts(self, cdb)
     }
 
-    /// The view with this number (to keep it in an atomic); an unknown number is the strictest view.
+    /// Decodes a view that was stored in an atomic. An unknown number gives the strictest view.
     pub fn from_number(n: u8) -> View {
         match n {
             0 => View::Free,
@@ -185,10 +186,10 @@ impl View {
     }
 }
 
-/// A target port: a portal group of one of the targets that the disk is exported by.
+/// A target port: a portal group of one of the targets that export the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Via {
-    /// Which of [`Reservations::targets`].
+    /// An index into [`Reservations::targets`].
     target: usize,
     group: u16,
 }
@@ -207,7 +208,7 @@ impl Registrant {
     }
 }
 
-/// iSCSI names are the same in any letter case (RFC 3722).
+/// iSCSI names are compared case-insensitively (RFC 3722).
 fn same_port(a: &InitiatorPort, b: &InitiatorPort) -> bool {
     a.isid == b.isid && same_name(&a.name, &b.name)
 }
@@ -216,13 +217,13 @@ fn same_port(a: &InitiatorPort, b: &InitiatorPort) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Held {
     kind: Kind,
-    /// Initiator port and target port of the holder. For the all registrants types the one who reserved; it has no meaning
-    /// there.
+    /// The holder's initiator port and target port. For the all registrants types, they name the nexus that reserved, and have no
+    /// meaning.
     initiator: Arc<InitiatorPort>,
     via: Via,
 }
 
-/// See the module.
+/// The reservation state machine of one disk.
 #[derive(Debug)]
 pub struct Reservations {
     registrants: Vec<Registrant>,
@@ -231,20 +232,20 @@ pub struct Reservations {
     aptpl: bool,
     legacy: Option<NexusId>,
     present: Vec<Nexus>,
-    /// Names of the targets that are known. The first one is empty where a file of an earlier release did not say it: then it is
-    /// that of the first who comes.
+    /// The names of the known targets. The first is empty if a file from an earlier release did not record it, and is then set by
+    /// the first nexus that attaches.
     targets: Vec<String>,
     /// Portal groups of each target.
     groups: Vec<u16>,
     capacity: usize,
     epoch: u64,
-    /// Counts changes of what is durable.
+    /// Counts changes to the state that is persisted.
     change: u64,
     durable: u64,
-    /// The medium holds registrations (so that the end of APTPL must be written too).
+    /// Whether stable storage holds registrations, so that clearing APTPL must be written too.
     medium_holds: bool,
     pending: pending::Pending,
-    /// Where they are a cluster's.
+    /// Set if the LUN is clustered.
     tied: Option<agreed::Tied>,
 }
 
@@ -255,7 +256,7 @@ impl Default for Reservations {
 }
 
 impl Reservations {
-    /// No reservation; at most `capacity` registrations.
+    /// Creates an empty state with space for at most `capacity` registrations.
     pub fn new(capacity: usize) -> Self {
         Reservations {
             registrants: Vec::new(),
@@ -276,8 +277,8 @@ impl Reservations {
         }
     }
 
-    /// The portal groups through which the unit can be reached, for ALL_TG_PT and REGISTER AND MOVE. Those of
-    /// present nexuses and of registrations always count too.
+    /// Sets the portal groups through which the LUN can be reached, for ALL_TG_PT and REGISTER AND MOVE. The groups of present
+    /// nexuses and of registrations always count too.
     pub fn set_ports(&mut self, mut groups: Vec<u16>) {
         groups.sort_unstable();
         groups.dedup();
@@ -287,20 +288,20 @@ impl Reservations {
     fn via(&self, who: &Nexus) -> Via {
         let group = who.target.portal_group;
         match &self.tied {
-            // Whatever its target is called on this node: the number tells the port.
+            // The port number identifies the port, whatever the target is called on this node.
             Some(tied) => Via { target: 0, group: crate::config::port_number(tied.place, group) },
             None => Via { target: number_of(&self.targets, &who.target.name), group },
         }
     }
 
-    /// A nexus came. Its registration, if its ports have one, applies from now on.
+    /// Attaches a nexus. If its ports have a registration, it applies from now on.
     pub fn attach(&mut self, nexus: &Nexus) {
         self.detach(nexus.id);
         learn(&mut self.targets, &nexus.target.name);
         self.present.push(nexus.clone());
     }
 
-    /// A nexus is lost: its SCSI-2 reservation ends (SPC-2 5.5.1), its registration stays.
+    /// Handles the loss of a nexus. Its SCSI-2 reservation ends (SPC-2 5.5.1), but its registration stays.
     pub fn detach(&mut self, id: NexusId) {
         self.present.retain(|n| n.id != id);
         if self.legacy == Some(id) {
@@ -309,7 +310,7 @@ impl Reservations {
         }
     }
 
-    /// The logical unit was reset: SCSI-2 reservations end, persistent ones stay (SPC-4 5.12.1).
+    /// Handles a LUN reset. SCSI-2 reservations end, but persistent ones stay (SPC-4 5.12.1).
     pub fn reset(&mut self) {
         if self.legacy.take().is_some() {
             self.epoch += 1;
@@ -358,7 +359,7 @@ impl Reservations {
         }
     }
 
-    /// RELEASE(6), RELEASE(10): of somebody else's reservation, or of none, it does nothing (SPC-2 7.16, 7.17).
+    /// RELEASE(6), RELEASE(10). Does nothing if there is no reservation or another nexus holds it (SPC-2 7.16, 7.17).
     pub fn release(&mut self, who: &Nexus, cdb: &[u8]) -> Result<(), Refusal> {
         check_legacy_cdb(cdb)?;
         if !self.registrants.is_empty() {
@@ -371,18 +372,18 @@ impl Reservations {
         Ok(())
     }
 
-    /// RESERVE and RELEASE of those who have access by a persistent reservation end with GOOD and do nothing
-    /// (SPC-3 5.6.3, what CRH=1 declares).
+    /// Whether `who` has access through a persistent reservation. Its RESERVE and RELEASE then return GOOD and do nothing (SPC-3
+    /// 5.6.3, as CRH=1 declares).
     fn legacy_is_void_for(&self, who: &Nexus) -> bool {
         self.held
             .as_ref()
             .is_some_and(|h| self.holds(who) || (h.kind.registrants_pass() && self.find(who).is_some()))
     }
 
-    /// The write of the state that an [`Effect::persist`] asked for succeeded.
+    /// Records that the write requested by an [`Effect::persist`] has succeeded.
     pub fn persisted(&mut self, ticket: u64) {
         self.durable = self.durable.max(ticket);
-        // Where more changed meanwhile, another write follows and settles it.
+        // If there were further changes in the meantime, another write follows and settles this.
         self.medium_holds = self.aptpl || ticket != self.change;
     }
 
@@ -398,7 +399,7 @@ impl Reservations {
             .map(|h| (h.kind, (!h.kind.all_registrants()).then_some((&*h.initiator, h.via.group))))
     }
 
-    /// States the invariants of the module; the text says which is broken.
+    /// Verifies the module's invariants. The error names the broken one.
     pub fn check(&self) -> Result<(), &'static str> {
         let r = &self.registrants;
         if r.len() > self.capacity {
@@ -440,7 +441,7 @@ impl Reservations {
         self.held.as_ref().is_some_and(|h| h.kind.all_registrants() || r.is(&h.initiator, h.via))
     }
 
-    /// Every target port that is known.
+    /// All known target ports.
     fn known_vias(&self) -> Vec<Via> {
         let targets = 0..self.targets.len().max(1);
         let groups = self.tied.as_ref().map(|t| &t.ports).filter(|p| !p.is_empty()).unwrap_or(&self.groups);
@@ -453,7 +454,7 @@ impl Reservations {
         all
     }
 
-    /// Every initiator port of this name that is known.
+    /// All known initiator ports with this name.
     fn known_ports(&self, name: &str) -> Vec<Arc<InitiatorPort>> {
         let mut found: Vec<Arc<InitiatorPort>> = Vec::new();
         let all =
@@ -466,18 +467,18 @@ impl Reservations {
         found
     }
 
-    /// The session, if there is one at present, of this registration.
+    /// The current session of this registration, if there is one.
     fn session_of<'a>(&'a self, r: &'a Registrant) -> impl Iterator<Item = NexusId> + 'a {
         self.present.iter().filter(|n| r.is(&n.initiator, self.via(n))).map(|n| n.id)
     }
 }
 
-/// The number of a target; one that is not known gets the next.
+/// The index of a target. An unknown target gets the next free index.
 fn number_of(targets: &[String], name: &str) -> usize {
     targets.iter().position(|t| t.is_empty() || t == name).unwrap_or(targets.len())
 }
 
-/// The number of a target, which is known from now on.
+/// The index of a target, adding it if it is unknown.
 fn learn(targets: &mut Vec<String>, name: &str) -> usize {
     let at = number_of(targets, name);
     match targets.get_mut(at) {
@@ -491,7 +492,7 @@ fn learn(targets: &mut Vec<String>, name: &str) -> usize {
 /// Third-party reservations and extents are not supported (SPC-2 7.21: 3RDPTY, LONGID, EXTENT).
 fn check_legacy_cdb(cdb: &[u8]) -> Result<(), Refusal> {
     let flags = cdb.get(1).copied().unwrap_or(0);
-    // LONGID exists in the 10-byte commands alone.
+    // LONGID exists only in the 10-byte commands.
     let long = if matches!(cdb.first(), Some(0x56 | 0x57)) { 0x02 } else { 0 };
     match flags & (0x10 | 0x01 | long) {
         0 => Ok(()),

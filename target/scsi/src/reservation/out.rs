@@ -13,7 +13,7 @@ const ALL_TG_PT: u8 = 0x04;
 const APTPL: u8 = 0x01;
 const UNREG: u8 = 0x02;
 
-/// A nexus as registrations know it.
+/// A nexus as a registration identifies it.
 type Port = (Arc<InitiatorPort>, Via);
 
 /// The basic parameter list (SPC-4 table 207).
@@ -113,7 +113,7 @@ impl Reservations {
         self.same_key(&existing, p, ignore)?;
         for initiator in self.named_ports(p.transport_ids, BASIC + 4)? {
             for &via in &vias {
-                // Somebody who is registered keeps what is registered (table 61: "each unregistered I_T nexus").
+                // An already registered nexus keeps its registration (table 61: "each unregistered I_T nexus").
                 let known = ports.iter().any(|(i, h)| *h == via && super::same_port(i, &initiator));
                 if !known && self.position(&initiator, via).is_none() {
                     ports.push((Arc::clone(&initiator), via));
@@ -133,7 +133,7 @@ impl Reservations {
         Ok(self.changed(Effect::default(), true))
     }
 
-    /// With ALL_TG_PT, REGISTER of a key must hold for each nexus that is registered already.
+    /// With ALL_TG_PT, REGISTER's reservation key must match every nexus that is already registered.
     fn same_key(&self, at: &[usize], p: &Parameters<'_>, ignore: bool) -> Result<(), Refusal> {
         let same = ignore || at.iter().all(|&i| self.registrants[i].key == p.key);
         if same { Ok(()) } else { Err(Refusal::Conflict) }
@@ -157,8 +157,8 @@ impl Reservations {
             match id {
                 TransportId::Port(port) => ports.push(Arc::new(port)),
                 TransportId::Device(name) => {
-                    // "All initiator ports known to the device server" (7.6.4.6); without any the list would do nothing.
-                    // A name that comes again adds nobody, and is not searched for again.
+                    // "All initiator ports known to the device server" (7.6.4.6). If none is known, the entry would do nothing,
+                    // so it is an error. A repeated name adds no port, and is not looked up again.
                     if devices.contains(&name) {
                         at += length;
                         continue;
@@ -194,7 +194,7 @@ impl Reservations {
         self.changed(effect, true)
     }
 
-    /// Whether the reservation ends with these registrations.
+    /// Whether removing these registrations ends the reservation.
     fn removal_ends(&self, gone: &[usize]) -> bool {
         self.held.as_ref().is_some_and(|h| match h.kind.all_registrants() {
             true => gone.len() == self.registrants.len(),
@@ -202,7 +202,7 @@ impl Reservations {
         })
     }
 
-    /// Takes registrations out by their places.
+    /// Removes registrations by index.
     fn remove(&mut self, gone: &[usize]) -> Vec<Registrant> {
         let mut out = Vec::with_capacity(gone.len());
         let mut i = 0;
@@ -217,7 +217,7 @@ impl Reservations {
         out
     }
 
-    /// The registration of a nexus that must be there and have this key (5.12.5: any other ends with RESERVATION CONFLICT).
+    /// Checks that the nexus is registered with this key. Otherwise the command ends with RESERVATION CONFLICT (5.12.5).
     fn authorize(&self, who: &Nexus, key: u64) -> Result<(), Refusal> {
         match self.find(who) {
             Some(r) if r.key == key => Ok(()),
@@ -229,7 +229,7 @@ impl Reservations {
     fn persistent_reserve(&mut self, who: &Nexus, p: &Parameters<'_>, kind: Kind) -> Result<Effect, Refusal> {
         self.authorize(who, p.key)?;
         match &self.held {
-            // The holder may ask again for what it has; this writes what an earlier failure left unwritten.
+            // The holder may repeat its reservation. This also writes any state that an earlier failure left unwritten.
             Some(held) if self.holds(who) && held.kind == kind => Ok(self.unchanged()),
             Some(_) => Err(Refusal::Conflict),
             None => {
@@ -239,7 +239,7 @@ impl Reservations {
         }
     }
 
-    /// RELEASE (5.12.11.2). `kind` is `None` where scope or type are not valid.
+    /// RELEASE (5.12.11.2). `kind` is `None` if the scope or type is invalid.
     fn persistent_release(
         &mut self,
         who: &Nexus,
@@ -270,7 +270,7 @@ impl Reservations {
         Ok(self.changed(effect, true))
     }
 
-    /// PREEMPT and PREEMPT AND ABORT (5.12.11.4, 5.12.11.5). `kind` counts only where the reservation is taken over.
+    /// PREEMPT and PREEMPT AND ABORT (5.12.11.4, 5.12.11.5). `kind` matters only if the reservation is taken over.
     fn preempt(
         &mut self,
         who: &Nexus,
@@ -303,7 +303,8 @@ impl Reservations {
         if takes.is_none() && lost.is_empty() {
             return Err(Refusal::Conflict);
         }
-        // Without a take-over the holder never has this key, or everyone holds: the reservation ends with the last.
+        // Without a takeover, either the holder does not have this key, or all registrants hold and the reservation ends with the
+        // last of them.
         let ends = takes.is_none() && self.removal_ends(&lost);
         let mut effect = Effect::default();
         for r in self.remove(&lost) {
@@ -337,7 +338,7 @@ impl Reservations {
         let Some(held) = self.held.clone().filter(|_| self.holds(who)) else {
             return Err(Refusal::InvalidFieldInCdb(1, Some(4)));
         };
-        // Nobody can move what everyone holds.
+        // An all registrants reservation cannot be moved.
         if own.key != key || held.kind.all_registrants() {
             return Err(Refusal::Conflict);
         }
@@ -345,7 +346,7 @@ impl Reservations {
             return Err(Refusal::InvalidFieldInParameters(8, None));
         }
         let (group, own) = (be16(data, 18), self.via(who));
-        // RELATIVE TARGET PORT IDENTIFIER is the portal group: of the same target, where that has it.
+        // RELATIVE TARGET PORT IDENTIFIER is the portal group. Prefer the group of the same target.
         let named = self.known_vias().into_iter().filter(|via| via.group == group);
         let Some(via) = named.min_by_key(|via| via.target != own.target) else {
             return Err(Refusal::InvalidFieldInParameters(18, None));
@@ -380,7 +381,7 @@ impl Reservations {
         Held { kind, initiator: Arc::clone(&who.initiator), via: self.via(who) }
     }
 
-    /// Ends a command that changed something. RESERVE and RELEASE do not count as a generation (6.15.2).
+    /// Finishes a command that changed something. RESERVE and RELEASE do not increment the generation (6.15.2).
     fn changed(&mut self, mut effect: Effect, counts: bool) -> Effect {
         if counts {
             self.generation = self.generation.wrapping_add(1);
@@ -391,18 +392,18 @@ impl Reservations {
         effect
     }
 
-    /// Ends a command that changed nothing: what an earlier, failed write left behind is written now.
+    /// Finishes a command that changed nothing. Any state that an earlier write failed to persist is written now.
     fn unchanged(&self) -> Effect {
         Effect { persist: self.unwritten(), ..Effect::default() }
     }
 
-    /// The number of the latest change, where it must become durable and is not.
+    /// The number of the latest change, if it must be persisted and is not durable yet.
     pub(super) fn unwritten(&self) -> Option<u64> {
         (self.durable != self.change && (self.aptpl || self.medium_holds)).then_some(self.change)
     }
 }
 
-/// The refusal of a scope that is not LU_SCOPE, or of a type that does not exist.
+/// The error for a scope other than LU_SCOPE, or for an invalid type.
 fn bad_type(scope: u8) -> Refusal {
     Refusal::InvalidFieldInCdb(2, Some(if scope == 0 { 3 } else { 7 }))
 }

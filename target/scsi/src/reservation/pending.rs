@@ -1,10 +1,10 @@
-//! A change that has to be durable before it is true: until then everything goes by what was before, so that a change that
-//! cannot be written has never been. There is one at a time; whoever comes meanwhile waits for its end.
+//! A change that takes effect only once it is durable. Until then the old state applies, so a change that cannot be written never
+//! happened. Only one change is pending at a time, and other commands wait for it.
 
 use super::{Effect, Held, Image, Refusal, Registrant, Reservations};
 use crate::{NexusId, Waker};
 
-/// What a change replaces.
+/// The part of the state that a change replaces.
 #[derive(Clone, Debug)]
 struct Core {
     registrants: Vec<Registrant>,
@@ -13,7 +13,7 @@ struct Core {
     aptpl: bool,
 }
 
-/// See the module.
+/// The pending change, if any, and the tasks that wait for it.
 #[derive(Default)]
 pub(super) struct Pending {
     next: Option<Core>,
@@ -27,8 +27,8 @@ impl std::fmt::Debug for Pending {
 }
 
 impl Reservations {
-    /// Makes a change, or prepares it where the effect says that it must become durable: then [`Reservations::commit`] or
-    /// [`Reservations::give_up`] follows.
+    /// Applies a change, or leaves it pending if it must be persisted. In that case, [`Reservations::commit`] or
+    /// [`Reservations::give_up`] must follow.
     pub(super) fn propose(
         &mut self,
         change: impl FnOnce(&mut Self) -> Result<Effect, Refusal>,
@@ -41,7 +41,7 @@ impl Reservations {
         Ok(effect)
     }
 
-    /// Whether a change is on its way. Then `waker` is called at its end.
+    /// Whether a change is pending. If so, `waker` is called when it finishes.
     pub(super) fn busy(&mut self, waker: &dyn Fn() -> Waker) -> bool {
         let busy = self.pending.next.is_some() || self.tied.as_ref().is_some_and(|tied| tied.is_unsettled);
         if busy {
@@ -50,8 +50,8 @@ impl Reservations {
         busy
     }
 
-    /// The change is durable, and true from now on. Gives the sessions of those who lost their registration by it, and whom to
-    /// wake.
+    /// Makes the pending change effective, now that it is durable. Returns the sessions that lost their registration, and the
+    /// tasks to wake.
     pub(super) fn commit(&mut self, ticket: u64) -> (Vec<NexusId>, Vec<Waker>) {
         let Some(next) = self.pending.next.take() else { return Default::default() };
         let before = self.exchange(next);
@@ -62,13 +62,13 @@ impl Reservations {
         (sessions, std::mem::take(&mut self.pending.waiting))
     }
 
-    /// The change could not be written. What the medium holds is not known: the next command writes it again.
+    /// Discards a change that could not be written. The state on disk is now unknown, so the next command writes it again.
     pub(super) fn give_up(&mut self) -> Vec<Waker> {
         self.medium_holds |= self.pending.next.take().is_some();
         std::mem::take(&mut self.pending.waiting)
     }
 
-    /// What is to be on the medium: with the change that is on its way there.
+    /// The state to persist, including the pending change.
     pub(super) fn image_to_keep(&mut self) -> Option<Image> {
         let Some(next) = self.pending.next.take() else { return self.image() };
         let now = self.exchange(next);

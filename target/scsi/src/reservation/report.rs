@@ -3,7 +3,7 @@
 use super::{Kind, Refusal, Registrant, Reservations, TransportId};
 use crate::Nexus;
 
-/// Parameter data that is cut at the allocation length while it is made, but knows how long it would be.
+/// Parameter data that is truncated to the allocation length as it is built, but tracks its full length.
 struct Cut {
     bytes: Vec<u8>,
     room: usize,
@@ -19,10 +19,10 @@ impl Cut {
 }
 
 impl Reservations {
-    /// PERSISTENT RESERVE IN: the parameter data, cut at the allocation length.
+    /// PERSISTENT RESERVE IN. Returns the parameter data, truncated to the allocation length.
     pub fn persistent_in(&self, _who: &Nexus, cdb: &[u8]) -> Result<Vec<u8>, Refusal> {
         let Some(cdb) = cdb.first_chunk::<10>() else { return Err(Refusal::InvalidFieldInCdb(0, None)) };
-        // A SCSI-2 reservation excludes the whole of persistent reservations, for its holder too (SPC-2 5.5.1).
+        // A SCSI-2 reservation excludes all persistent reservation commands, even for its holder (SPC-2 5.5.1).
         if self.legacy.is_some() {
             return Err(Refusal::Conflict);
         }

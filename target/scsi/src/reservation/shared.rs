@@ -1,7 +1,7 @@
-//! What units have in common that several targets export under one identity: to initiators they are paths to one disk. Who
-//! reserves it by one of them has it on all, and while it is sanitized by one, none serves it.
+//! The state shared by LUNs that several targets export under one identity. To initiators, these LUNs are paths to one disk. A
+//! reservation made through one applies to all, and while one sanitizes the disk, none serves it.
 //!
-//! Locks: a unit's state before these, never the other way round.
+//! Lock order: a LUN's state first, and then these locks.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -10,7 +10,7 @@ use crate::sanitize::Activity;
 use crate::sense::Asc;
 use crate::{LogicalUnit, Nexus, NexusId};
 
-/// See the module.
+/// The reservations and whole-disk activity of one disk, and the LUNs that export it.
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     reservations: Mutex<Reservations>,
@@ -24,28 +24,28 @@ impl Shared {
         self.reservations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Work on the whole disk.
+    /// The current whole-disk operation.
     pub(crate) fn activity(&self) -> Activity {
         *self.activity_lock()
     }
 
-    /// Commands see it with the next move of their units: [`Shared::moved`].
+    /// Locks the activity. Commands see a change once their LUNs' epochs advance ([`Shared::moved`]).
     pub(crate) fn activity_lock(&self) -> MutexGuard<'_, Activity> {
         self.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The units.
+    /// The LUNs that export the disk.
     pub(crate) fn units(&self) -> Vec<Arc<LogicalUnit>> {
         let units = self.units.lock().unwrap_or_else(PoisonError::into_inner);
         units.iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Every command has to look at the reservations again.
+    /// Advances the LUNs' epochs, so that every command checks the reservations again.
     pub(crate) fn moved(&self) {
         self.units().iter().for_each(|unit| unit.moved());
     }
 
-    /// The change that was on its way is durable, and true from now on. Gives the sessions of those who lost their registration.
+    /// Makes the pending change effective, now that it is durable. Returns the sessions that lost their registration.
     pub(super) fn commit(&self, ticket: u64) -> Vec<NexusId> {
         let (lost, waiting) = self.lock().commit(ticket);
         self.moved();
@@ -53,13 +53,13 @@ impl Shared {
         lost
     }
 
-    /// The change that was on its way has never been.
+    /// Discards the pending change.
     pub(super) fn give_up(&self) {
         let waiting = self.lock().give_up();
         waiting.into_iter().for_each(|wake| wake());
     }
 
-    /// Tells nexuses, whichever unit they have.
+    /// Raises unit attentions for nexuses, on whichever LUN they use.
     pub(crate) fn tell(&self, attentions: &[(NexusId, Attention)]) {
         if attentions.is_empty() {
             return;
@@ -88,7 +88,7 @@ impl Shared {
 }
 
 impl Reservations {
-    /// Nexuses go to other reservations: what they had without a registration ends.
+    /// Detaches nexuses that move to another set of reservations. Their SCSI-2 reservation ends.
     fn part(&mut self, with: &[NexusId]) -> Vec<Nexus> {
         let gone: Vec<Nexus> = self.present.iter().filter(|n| with.contains(&n.id)).cloned().collect();
         with.iter().for_each(|id| self.detach(*id));
@@ -97,13 +97,13 @@ impl Reservations {
 }
 
 impl LogicalUnit {
-    /// This unit and `other` are one disk from now on: it has the other one's reservations.
+    /// Makes this LUN and `other` one disk. This LUN takes the reservations of `other`.
     pub fn share_reservations(self: &Arc<Self>, other: &LogicalUnit) {
         let theirs = Arc::clone(&other.lock().reservations);
         self.take_reservations(&theirs);
     }
 
-    /// This unit is a disk of its own from now on, without any reservation.
+    /// Makes this LUN a separate disk without any reservation.
     pub fn part_reservations(self: &Arc<Self>) {
         self.take_reservations(&Arc::default());
     }
@@ -128,7 +128,7 @@ impl LogicalUnit {
         now.set_ports(groups);
         present.iter().for_each(|nexus| now.attach(nexus));
         drop(now);
-        // Another name makes no data whole. Work that goes on tells of itself.
+        // A new identity does not repair the data, so carry over a failed operation. A running one sets the state itself.
         let activity = old.activity();
         if matches!(activity, Activity::Failed { .. }) {
             *new.activity_lock() = activity;

@@ -1,12 +1,12 @@
-//! Which commands a reservation excludes: SPC-4 table 66, SBC-3 table 13, and for SCSI-2 reservations SPC-2 table 10.
+//! The commands that a reservation excludes: SPC-4 table 66, SBC-3 table 13, and for SCSI-2 reservations SPC-2 table 10.
 //!
-//! A nexus sees one of three columns: another nexus has a SCSI-2 reservation; a write exclusive or an exclusive access
-//! reservation excludes it. Those who are registered under a registrants only or all registrants type see no column at all.
-//! What is not in the table conflicts.
+//! One of three columns applies to an excluded nexus: another nexus's SCSI-2 reservation, write exclusive, or exclusive access.
+//! No column applies to a nexus that is registered under a registrants only or all registrants type. A command that is not in the
+//! table conflicts.
 
 use super::View;
 
-/// What of a CDB a rule applies to, beyond its operation code.
+/// Selects the CDBs of an operation code that a rule applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Selector {
     /// Every CDB of the operation code.
@@ -15,7 +15,7 @@ pub enum Selector {
     Action(u8),
     /// The service action of a variable-length CDB (bytes 8 and 9).
     Variable(u16),
-    /// CDBs where this byte, masked, is zero.
+    /// CDBs in which the masked bits of this byte are zero.
     Zero {
         /// Which byte.
         byte: usize,
@@ -41,18 +41,18 @@ impl Selector {
     }
 }
 
-/// A row: which columns let the command pass.
+/// A row of the table: the reservations under which a command is allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rule {
     /// Operation code.
     pub opcode: u8,
-    /// Which CDBs of it.
+    /// The CDBs of that operation code that the row applies to.
     pub selector: Selector,
-    /// Passes a SCSI-2 reservation.
+    /// Allowed under a SCSI-2 reservation.
     pub legacy: bool,
-    /// Passes write exclusive.
+    /// Allowed under write exclusive.
     pub write_exclusive: bool,
-    /// Passes exclusive access.
+    /// Allowed under exclusive access.
     pub exclusive_access: bool,
 }
 
@@ -62,16 +62,16 @@ const fn rule(opcode: u8, selector: Selector, columns: [bool; 3]) -> Rule {
 
 use Selector::{Action, Any, Starts, Variable, Zero};
 
-/// Passes everything.
+/// Allowed under every reservation.
 const ALWAYS: [bool; 3] = [true, true, true];
-/// Passes persistent reservations, not SCSI-2 ones.
+/// Allowed under persistent reservations, but not SCSI-2 ones.
 const PERSISTENT: [bool; 3] = [false, true, true];
-/// Passes write exclusive alone.
+/// Allowed only under write exclusive.
 const READS: [bool; 3] = [false, true, false];
-/// Passes nothing.
+/// Allowed under no reservation.
 const NEVER: [bool; 3] = [false, false, false];
 
-/// The table, by operation code; the first row that matches counts.
+/// The table, sorted by operation code. The first matching row applies.
 pub const RULES: &[Rule] = &[
     rule(0x00, Any, PERSISTENT),                      // TEST UNIT READY
     rule(0x03, Any, ALWAYS),                          // REQUEST SENSE
@@ -183,7 +183,7 @@ mod tests {
             );
         }
         for r in RULES {
-            // Who may not even write may not do more under exclusive access, and SCSI-2 reservations exclude the most.
+            // Exclusive access must be at least as strict as write exclusive, and SCSI-2 reservations are the strictest.
             assert!(!r.exclusive_access || r.write_exclusive, "{:#04x}", r.opcode);
             assert!(!r.legacy || r.exclusive_access, "{:#04x}", r.opcode);
         }

@@ -6,7 +6,7 @@ use crate::InitiatorPort;
 
 /// PROTOCOL IDENTIFIER of iSCSI.
 const ISCSI: u8 = 0x5;
-/// Between the name and the ISID of a port's name.
+/// The separator between the name and the ISID in a port name.
 const SEPARATOR: &str = ",i,0x";
 /// Longest iSCSI name, bytes (RFC 7143 4.2.7.1).
 const NAME_BYTES_MAX: usize = 223;
@@ -14,13 +14,13 @@ const NAME_BYTES_MAX: usize = 223;
 /// A TransportID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransportId {
-    /// TPID FORMAT 00b: an initiator device; all of its ports that are known.
+    /// TPID FORMAT 00b: an initiator device, meaning all of its known ports.
     Device(String),
     /// TPID FORMAT 01b: one initiator port.
     Port(InitiatorPort),
 }
 
-/// What is wrong with a TransportID, and at which of its bytes.
+/// An invalid TransportID, with the offset of the offending byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransportIdError(pub usize);
 
@@ -28,7 +28,7 @@ impl TransportId {
     /// The longest TransportID: header, name, separator, ISID and NUL, padded.
     pub const BYTES_MAX: usize = 4 + (NAME_BYTES_MAX + SEPARATOR.len() + 12 + 1).next_multiple_of(4);
 
-    /// Reads the TransportID at the start of `bytes`; also returns its length.
+    /// Parses the TransportID at the start of `bytes`, and also returns its length.
     pub fn parse(bytes: &[u8]) -> Result<(TransportId, usize), TransportIdError> {
         let [first, _, high, low, ..] = *bytes else { return Err(TransportIdError(0)) };
         if first & 0x0f != ISCSI {
