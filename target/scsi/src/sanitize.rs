@@ -1,5 +1,5 @@
-//! SANITIZE and FORMAT UNIT (SBC-3 5.24, 5.4; 4.11, 4.32): work on the whole unit that goes on whatever happens to the
-//! command that began it, while most other commands are refused.
+//! SANITIZE and FORMAT UNIT (SBC-3 5.24, 5.4; 4.11, 4.32). These operations cover the whole LUN, and continue regardless of what
+//! happens to the command that started them. Most other commands are refused in the meantime.
 //!
 //! ```text
 //!            command                 all passes, each flushed
@@ -9,9 +9,9 @@
 //!         (if AUSE was set)
 //! ```
 //!
-//! OVERWRITE writes its pattern over every block. BLOCK ERASE exists on thin units: it writes zeroes over all that is
-//! mapped and then unmaps it, so that the data are gone from what lies below too. CRYPTOGRAPHIC ERASE has no key to change
-//! here and does the same, which reaches what it promises, that no data can be had any more, by the longer way.
+//! OVERWRITE writes its pattern over every block. BLOCK ERASE exists on thin LUNs. It writes zeroes over all mapped blocks and
+//! then unmaps them, so that the data is also gone from the underlying storage. CRYPTOGRAPHIC ERASE has no key to change here,
+//! and does the same. That is slower, but keeps its promise that no data can be recovered.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,25 +82,25 @@ const BLOCK_ERASE: u16 = 0x02;
 const CRYPTOGRAPHIC_ERASE: u16 = 0x03;
 const EXIT_FAILURE_MODE: u16 = 0x1f;
 
-/// What goes on.
+/// The kind of whole-LUN operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Kind {
     Sanitize,
     Format,
 }
 
-/// Work on the whole unit.
+/// The state of a whole-LUN operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Activity {
     #[default]
     Idle,
-    /// How far it is, in 65536ths.
+    /// In progress. `fraction` is the progress in 65536ths.
     Running { kind: Kind, fraction: u16, may_exit: bool },
-    /// It did not end well. Data may be there in part: nothing is read until it was done again.
+    /// The operation failed. Some data may remain, so reads are refused until the operation is repeated.
     Failed { kind: Kind, may_exit: bool },
 }
 
-/// Work that a stop of the daemon interrupted, as it is kept over a restart.
+/// The persisted form of an operation that a stop of the daemon would interrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Interrupted {
@@ -115,7 +115,7 @@ impl From<Interrupted> for Activity {
 }
 
 impl Activity {
-    /// What of it must be known after a restart.
+    /// The part of the state that must survive a restart.
     pub(crate) fn interrupted(self) -> Option<Interrupted> {
         match self {
             Activity::Idle => None,
@@ -125,7 +125,7 @@ impl Activity {
         }
     }
 
-    /// Why commands that need the medium are refused.
+    /// The error for commands that need the medium, if any.
     pub(crate) fn refusal(self) -> Result<(), Sense> {
         match self {
             Activity::Idle => Ok(()),
@@ -147,7 +147,7 @@ impl Activity {
 }
 
 impl LogicalUnit {
-    /// Whether a sanitize or format operation goes on there, by whichever path it came.
+    /// Whether a sanitize or format operation is running on the disk, started through any path.
     pub fn is_being_sanitized(&self) -> bool {
         let disk = Arc::clone(&self.lock().reservations);
         matches!(disk.activity(), Activity::Running { .. })
@@ -185,7 +185,7 @@ fn exit_failure_mode(unit: &LogicalUnit) -> Result<Outcome, Refusal> {
     Ok(Outcome::Job(Box::new(Forget)))
 }
 
-/// The failure is no longer kept over a restart either.
+/// Clears the failure from the persisted state too.
 struct Forget;
 
 impl Job for Forget {
@@ -200,7 +200,7 @@ impl Job for Forget {
     }
 }
 
-/// The overwrite parameter list (SBC-3 table 91): passes in reverse order.
+/// Parses the overwrite parameter list (SBC-3 table 91). Returns the passes in reverse order.
 fn overwrite_passes(call: &mut Call<'_>, declared: usize) -> Result<Vec<Pass>, Sense> {
     let block = 1usize << call.unit().shift;
     if declared < 5 || declared > block + 4 {
@@ -226,7 +226,7 @@ fn overwrite_passes(call: &mut Call<'_>, declared: usize) -> Result<Vec<Pass>, S
         .collect())
 }
 
-/// SBC-3 5.4: the medium is formatted as it is; its blocks read as zeroes afterwards, or as unmapped ones do.
+/// SBC-3 5.4. The medium keeps its format. Afterwards its blocks read as zeroes, or as unmapped blocks do.
 fn format(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let cdb = call.cdb();
     let (long, with_data) = (flag(cdb, 1, 5), flag(cdb, 1, 4));
@@ -237,7 +237,7 @@ fn format(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
         if list[0] != 0 {
             return Err(Sense::parameter(0).into());
         }
-        // FOV with DPRY, DCRT and STPF says how defects are treated that are not there; IP brings a pattern.
+        // FOV with DPRY, DCRT and STPF only controls the handling of defects, of which there are none. IP would supply a pattern.
         if list[1] & 0x0d != 0 {
             return Err(Sense::parameter(1).into());
         }
@@ -252,7 +252,7 @@ fn format(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     begin(call, Kind::Format, vec![pass], immediate, false)
 }
 
-/// The pass that frees all of a thin unit's space.
+/// The pass that frees all of a thin LUN's space.
 fn unmap_all(unit: &LogicalUnit) -> Pass {
     let Features { discard, discard_zeroes, .. } = unit.features;
     if discard && !discard_zeroes { Pass::Discard } else { Pass::Zero { unmap: true } }
@@ -293,36 +293,36 @@ fn begin(
     Ok(Outcome::Job(Box::new(work)))
 }
 
-/// One way over all of the unit.
+/// One pass over the whole LUN.
 enum Pass {
-    /// Every block is this.
+    /// Write this block everywhere.
     Pattern(Vec<u8>),
-    /// Zeroes, written as data, over what is mapped.
+    /// Write zeroes as data over the mapped blocks.
     ZeroMapped,
-    /// Zeroes in whatever way the device makes them.
+    /// Zero the blocks by whatever means the device has.
     Zero { unmap: bool },
-    /// The content does not matter any more.
+    /// Discard the blocks, whose content no longer matters.
     Discard,
 }
 
 enum Stage {
-    /// That it began is noted where it outlives the daemon.
+    /// Persisting the start of the operation.
     Note,
-    /// The range is waited for.
+    /// Waiting for the range lock.
     Hold,
     Map,
     Write,
     /// The next write is not due yet.
     Pause,
     Flush,
-    /// That it ended is noted.
+    /// Persisting the end of the operation.
     Clear,
 }
 
-/// A unit whose work was given up in the middle is marked as failed.
+/// Marks the LUN as failed if the operation is abandoned before it ends.
 struct Guard {
     unit: Arc<LogicalUnit>,
-    /// The disk that the unit was when it began: it may have got another name since.
+    /// The LUN's disk state when the operation began. The LUN's identity may have changed since.
     disk: Arc<Shared>,
     kind: Kind,
     may_exit: bool,
@@ -336,7 +336,7 @@ impl Guard {
         self.unit.moved();
     }
 
-    /// Without moving the epoch: nobody passes or fails otherwise than before.
+    /// Sets the activity without advancing the epoch, for updates that do not change which commands are allowed.
     fn tell(&self, activity: Activity) {
         *self.disk.activity_lock() = activity;
         let now = Arc::clone(&self.unit.lock().reservations);
@@ -354,21 +354,21 @@ impl Drop for Guard {
     }
 }
 
-/// Bytes that are written, mapped, and zeroed at once.
+/// The bytes per operation for writing, mapping and zeroing, respectively.
 const PIECE: u64 = 1 << 20;
 const WINDOW: u64 = 64 << 20;
 const ZERO_PIECE: u64 = 1 << 30;
 
 struct Work {
     guard: Guard,
-    /// What is left, the next one last.
+    /// The remaining passes, with the next one last.
     passes: Vec<Pass>,
     total: u64,
     size: u64,
     at: u64,
-    /// Mapped ranges of the present window that are not zeroed yet, the next one last.
+    /// The mapped ranges of the current window that are not zeroed yet, with the next one last.
     extents: Vec<Range>,
-    /// What the present pass writes to each block.
+    /// The data that the current pass writes to each block.
     block: Vec<u8>,
     immediate: bool,
     /// When the next write is due.
@@ -390,7 +390,7 @@ impl Job for Work {
             (Stage::Hold, _) if !call.holds() => Ok(Step::Wait),
             (Stage::Hold, _) => Ok(self.next(call, Bufs::new())),
             (Stage::Clear, Input::Persisted(result)) => {
-                // Noted or not, the work is done; a restart would only find it failed.
+                // The operation is complete even if that cannot be persisted. At worst, a restart reports it as failed.
                 if result.is_err() {
                     tracing::error!("the end of a sanitize operation could not be made durable");
                 }
@@ -449,7 +449,7 @@ impl Work {
         }
     }
 
-    /// The next operation of the present pass, its flush, or the end of all.
+    /// The next step: an operation of the current pass, the pass's flush, or the end of the work.
     fn next(&mut self, call: &Call<'_>, bufs: Bufs) -> Step {
         self.tell();
         let (at, size) = (self.at, self.size);
@@ -498,7 +498,7 @@ impl Work {
             self.stage = Stage::Flush;
             return IoOp::Flush;
         };
-        // Whole blocks: what a window cuts is aligned, and so is what a device maps, to blocks or more.
+        // Write whole blocks. Window boundaries are aligned, and a device maps in units of at least a block.
         let block = 1u64 << call.unit().shift;
         let start = r.start - r.start % block;
         let end = r.end.next_multiple_of(block).min(start + PIECE);
@@ -524,7 +524,7 @@ impl Work {
         IoOp::Write { offset: range.start, bufs, fua: false }
     }
 
-    /// How far it is.
+    /// Publishes the progress.
     fn tell(&self) {
         let done = (self.total - self.passes.len() as u64) * self.size + self.at;
         let all = (self.total * self.size).max(1);

@@ -1,4 +1,4 @@
-//! Sense data (SPC-4 4.5): built once, written in the fixed or the descriptor format as the unit's D_SENSE says.
+//! Sense data (SPC-4 4.5). It is built once, and encoded in the fixed or descriptor format according to the LUN's D_SENSE.
 
 use block::{IoError, IoErrorKind};
 
@@ -66,7 +66,7 @@ impl Asc {
     pub(crate) const INSUFFICIENT_REGISTRATION_RESOURCES: Asc = Asc(0x5504);
 }
 
-/// Sense data before they are bytes.
+/// Sense data before encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sense {
     pub(crate) key: Key,
@@ -77,7 +77,7 @@ pub(crate) struct Sense {
     pub(crate) command_specific: Option<u32>,
     /// SENSE KEY SPECIFIC, with its SKSV bit.
     pub(crate) specific: Option<[u8; 3]>,
-    /// It tells of an earlier command that had its status already (SPC-4 4.5.7).
+    /// Whether this reports an error of an earlier command that has already returned its status (SPC-4 4.5.7).
     pub(crate) deferred: bool,
 }
 
@@ -112,7 +112,7 @@ impl Sense {
         Sense { specific, ..Sense::illegal(Asc::INVALID_FIELD_IN_PARAMETER_LIST) }
     }
 
-    /// LOGICAL BLOCK ADDRESS OUT OF RANGE, with the first address that is.
+    /// LOGICAL BLOCK ADDRESS OUT OF RANGE, with the first invalid address.
     pub(crate) fn out_of_range(lba: u64) -> Self {
         Sense { information: Some(lba), ..Sense::illegal(Asc::LBA_OUT_OF_RANGE) }
     }
@@ -128,7 +128,7 @@ impl Sense {
         Sense { specific: Some([0x80, a, b]), ..self }
     }
 
-    /// What an error of the device means to an initiator. `shift` is log2 of the block size.
+    /// Converts a device error to sense data. `shift` is log2 of the block size.
     pub(crate) fn from_io(error: &IoError, write: bool, shift: u32) -> Self {
         let sense = match error.kind {
             IoErrorKind::Medium | IoErrorKind::Other if write => {
@@ -152,7 +152,7 @@ impl Sense {
         Sense { information: error.offset.map(|o| o >> shift), ..sense }
     }
 
-    /// The bytes: descriptor format (72h) or fixed format (70h), SPC-4 4.5.2 and 4.5.3.
+    /// Encodes in descriptor format (72h) or fixed format (70h), SPC-4 4.5.2 and 4.5.3.
     pub(crate) fn to_bytes(self, descriptor: bool) -> Vec<u8> {
         if descriptor { self.descriptor_format() } else { self.fixed_format() }
     }
@@ -180,7 +180,7 @@ impl Sense {
     fn fixed_format(self) -> Vec<u8> {
         let mut b = vec![0; 18];
         b[0] = 0x70 | u8::from(self.deferred);
-        // INFORMATION has four bytes here; what does not fit is not valid (SPC-4 4.5.3).
+        // INFORMATION has four bytes in this format. A value that does not fit is marked invalid (SPC-4 4.5.3).
         if let Some(Ok(information)) = self.information.map(u32::try_from) {
             b[0] |= 0x80;
             b[3..7].copy_from_slice(&information.to_be_bytes());
@@ -202,7 +202,7 @@ fn pointer(cdb: bool, byte: usize, bit: Option<u8>) -> [u8; 3] {
     [0x80 | u8::from(cdb) << 6 | bit.map_or(0, |n| 0x08 | (n & 7)), a, b]
 }
 
-/// Why a command ends without success.
+/// Why a command failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
     /// CHECK CONDITION.
@@ -218,7 +218,7 @@ impl From<Sense> for Refusal {
 }
 
 impl Refusal {
-    /// The reply that says so.
+    /// The reply that reports this failure.
     pub(crate) fn reply(self, descriptor: bool, transfer_len: u64) -> Reply {
         let (status, sense) = match self {
             Refusal::Sense(s) => (Status::CheckCondition, Some(s.to_bytes(descriptor))),

@@ -1,4 +1,4 @@
-//! A task: one command from its arrival to its status, and the background work of those that reply early.
+//! A task: one command from its arrival to its status, including the background work of commands that reply early.
 //!
 //! ```text
 //!   Start
@@ -6,7 +6,7 @@
 //!   handler ──▶ reply, or a Job that is stepped until it is done
 //! ```
 //!
-//! A task may be dropped at any time but while an operation of it runs; it gives its ranges back.
+//! A task may be dropped at any time, except while one of its operations is running. Dropping it releases its range locks.
 
 use std::sync::Arc;
 
@@ -21,19 +21,19 @@ use crate::rw::Transfer;
 use crate::sense::{Asc, Key, Refusal, Sense};
 use crate::{Command, DataIn, Input, LogicalUnit, Reply, Status, Step, StepContext};
 
-/// Carries a command out, or says what to step.
+/// Executes a command, or returns the job that does.
 pub(crate) type Handler = fn(&mut Call<'_>) -> Result<Outcome, Refusal>;
 
-/// What a handler gets.
+/// A handler's context.
 pub(crate) struct Call<'a> {
     pub(crate) at: &'a Arc<Attached>,
     pub(crate) command: &'a mut Command,
-    /// What was asked of the target when the command arrived.
+    /// The target's inventory data, collected when the command arrived.
     pub(crate) prepared: &'a mut Prepared,
     pub(crate) cx: &'a StepContext<'a>,
-    /// The range that the task holds or waits for; it is given back when the task ends.
+    /// The range lock that the task holds or waits for. It is released when the task ends.
     pub(crate) held: &'a mut Option<Ticket>,
-    /// What the command transfers in its direction, once known; for the residual of a command that fails.
+    /// The command's transfer length, once known. Used for the residual if the command fails.
     pub(crate) transfer_len: Option<u64>,
 }
 
@@ -46,8 +46,8 @@ impl Call<'_> {
         &self.command.cdb
     }
 
-    /// A parameter list of `len` bytes, at most `max`, in one piece. An initiator that sends less than it declares is
-    /// refused (SPC-4 4.3.1, FCP-4 9.4.2).
+    /// Returns a contiguous parameter list of `len` bytes, which must not exceed `max`. An initiator that sends less than it
+    /// declares is refused (SPC-4 4.3.1, FCP-4 9.4.2).
     pub(crate) fn parameter_list(&mut self, len: usize, max: usize) -> Result<Vec<u8>, Sense> {
         self.transfer_len = Some(len as u64);
         if len > max {
@@ -60,7 +60,8 @@ impl Call<'_> {
         if out.len() < len { Err(Sense::illegal(Asc::PARAMETER_LIST_LENGTH)) } else { Ok(out) }
     }
 
-    /// Asks for bytes `range` of the unit; true when they are held already, otherwise return [`Step::Wait`].
+    /// Requests a lock on the byte `range`. Returns true if it is granted immediately. Otherwise the caller must return
+    /// [`Step::Wait`].
     pub(crate) fn hold(&mut self, range: Range, exclusive: bool) -> bool {
         self.let_go();
         let (ticket, held) = self.at.unit.ranges.acquire(range, exclusive, self.cx.waker);
@@ -68,12 +69,12 @@ impl Call<'_> {
         held
     }
 
-    /// Whether what was asked for with [`Call::hold`] is held by now.
+    /// Whether the lock requested with [`Call::hold`] has been granted.
     pub(crate) fn holds(&self) -> bool {
         self.held.is_some_and(|t| self.at.unit.ranges.granted(t))
     }
 
-    /// GOOD with parameter data, cut to the allocation length (SPC-4 4.2.5.6) and to what the initiator takes.
+    /// GOOD with parameter data, truncated to the allocation length (SPC-4 4.2.5.6) and to what the initiator accepts.
     pub(crate) fn data(&self, mut bytes: Vec<u8>, allocation_len: u32) -> Reply {
         bytes.truncate(allocation_len as usize);
         let transfer_len = bytes.len() as u64;
@@ -81,13 +82,13 @@ impl Call<'_> {
         Reply { status: Status::Good, sense: None, data_in: DataIn::Bytes(bytes), transfer_len }
     }
 
-    /// GOOD without data. What the command takes counts as transferred.
+    /// GOOD without data. The data that the command consumes counts as transferred.
     pub(crate) fn good(&self) -> Reply {
         let transfer_len = self.transfer_len.unwrap_or(0);
         Reply { status: Status::Good, sense: None, data_in: DataIn::None, transfer_len }
     }
 
-    /// Gives back what is held.
+    /// Releases the range lock.
     pub(crate) fn let_go(&mut self) {
         if let Some(ticket) = self.held.take() {
             self.at.unit.ranges.release(ticket);
@@ -95,66 +96,66 @@ impl Call<'_> {
     }
 }
 
-/// What the engine's inventory said when the task was made.
+/// The results of the inventory queries made when the task was created.
 #[derive(Debug, Default)]
 pub(crate) enum Prepared {
-    /// Nothing was asked.
+    /// The command needed no query.
     #[default]
     Nothing,
     /// The LUNs that the nexus may use.
     Luns(Vec<u64>),
-    /// The parameter list of an EXTENDED COPY with its units, or why it is refused; none where it is empty.
+    /// The parameter list of an EXTENDED COPY with its LUNs resolved, or why it is refused. `None` if the list is empty.
     Copy(Box<Result<Option<crate::copy::List>, Sense>>),
 }
 
-/// What a handler came to.
+/// The result of a handler.
 pub(crate) enum Outcome {
     /// GOOD without data.
     Good,
-    /// GOOD with parameter data, cut to the allocation length (SPC-4 4.2.5.6).
+    /// GOOD with parameter data, truncated to the allocation length (SPC-4 4.2.5.6).
     Data {
-        /// All of it.
+        /// The complete parameter data.
         bytes: Vec<u8>,
         /// ALLOCATION LENGTH.
         allocation_len: u32,
     },
-    /// Any other end.
+    /// Any other reply.
     Done(Reply),
     /// A READ or WRITE.
     Transfer(Transfer),
-    /// Nothing yet: the command begins anew when the waker that was taken is called.
+    /// The command must wait, and restarts when the waker that it took is called.
     Wait,
-    /// Work that takes operations; stepped with [`Input::Start`] at once.
+    /// A job with several operations. It is stepped with [`Input::Start`] immediately.
     Job(Box<dyn Job>),
 }
 
-/// Work in steps.
+/// A command that runs in steps.
 pub(crate) trait Job {
     /// The next step. An error ends the task with its status.
     fn step(&mut self, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal>;
 
-    /// Whether the work goes on when its command is aborted.
+    /// Whether the job continues when its command is aborted.
     fn outlives_abort(&self) -> bool {
         false
     }
 
-    /// Whether it only brings to its end what has happened already, and touches no medium.
+    /// Whether the job only completes a change that has already been made, without touching a medium.
     fn settles(&self) -> bool {
         false
     }
 
-    /// Whether it names this unit beside its own.
+    /// Whether the job names this LUN in addition to its own.
     fn names(&self, unit: &LogicalUnit) -> bool {
         let _ = unit;
         false
     }
 }
 
-/// Commands that concern the target and not one unit.
+/// The target's LUNs, for commands that involve more than one.
 pub trait Inventory {
     /// The LUNs that the nexus may use, as 8-byte LUN fields (SAM-5 4.7).
     fn luns(&self) -> Vec<u64>;
-    /// The unit of the target, usable by the nexus, for which `matches` holds ([`LogicalUnit::has_designator`]).
+    /// The target's LUN that the nexus may use and that satisfies `matches` ([`LogicalUnit::has_designator`]).
     fn unit_by_designator(&self, matches: &dyn Fn(&LogicalUnit) -> bool) -> Option<Arc<LogicalUnit>>;
 }
 
@@ -165,7 +166,7 @@ enum Stage {
     Over,
 }
 
-/// One command. By value in the engine's slab.
+/// One command in execution. The engine stores it by value in a slab.
 pub struct Task {
     at: Arc<Attached>,
     command: Command,
@@ -173,7 +174,7 @@ pub struct Task {
     held: Option<Ticket>,
     stage: Stage,
     replied: bool,
-    /// What the operation that runs puts on the medium.
+    /// What the running operation forces to stable storage.
     forcing: Option<Forcing>,
     tether: Option<Box<Tether>>,
     transfer_len: Option<u64>,
@@ -194,7 +195,7 @@ impl Drop for Task {
 }
 
 impl Task {
-    /// A task for `command`, which came by `at`.
+    /// Creates a task for `command`, received through `at`.
     pub fn new(at: &mut ItNexusLun, command: Command, inventory: &dyn Inventory) -> Task {
         let prepared = match command.cdb.first() {
             Some(0xa0) => Prepared::Luns(inventory.luns()),
@@ -215,7 +216,7 @@ impl Task {
         }
     }
 
-    /// Goes on with `input`. After [`Step::Done`] or [`Step::Finished`] the task is over.
+    /// Advances the task with `input`. After [`Step::Done`] or [`Step::Finished`], the task has ended.
     pub fn step(&mut self, cx: &StepContext<'_>, input: Input) -> Step {
         let input = match self.forcing.take() {
             None => input,
@@ -246,27 +247,27 @@ impl Task {
         step
     }
 
-    /// How the operation of a task ended that was aborted meanwhile and is not stepped any more: a flush that failed
-    /// concerns the others all the same, who have to hear of it.
+    /// Reports the result of the operation of an aborted task, which is not stepped any more. A failed flush still affects the
+    /// other nexuses, which must be told.
     pub fn ended_aborted(&mut self, result: Result<(), IoError>) {
         if let (Some(forcing), Err(_)) = (self.forcing.take(), &result) {
             forcing.failed_unheard(&self.at);
         }
     }
 
-    /// Whether the task must be stepped on although its command was aborted, its session ended or its unit was reset
-    /// (SBC-3 4.11: a sanitize operation goes on). Its reply then goes nowhere.
+    /// Whether the task must keep running after its command is aborted, its session ends or its LUN is reset (SBC-3 4.11: a
+    /// sanitize operation continues). Its reply is then discarded.
     pub fn outlives_abort(&self) -> bool {
         matches!(&self.stage, Stage::Job(job) if job.outlives_abort())
     }
 
-    /// Whether it only makes known, or durable, what has happened already: it must come to its end even where its nexus is
-    /// fenced, and touches no medium.
+    /// Whether the task only publishes or persists a change that has already been made. It touches no medium, and must run to
+    /// completion even if its nexus is fenced.
     pub fn settles(&self) -> bool {
         matches!(&self.stage, Stage::Job(job) if job.settles())
     }
 
-    /// Whether it reads or writes this unit too, which is not its own: a copy does.
+    /// Whether the task also reads or writes this other LUN, as a copy does.
     pub fn names(&self, unit: &LogicalUnit) -> bool {
         matches!(&self.stage, Stage::Job(job) if job.names(unit))
     }
@@ -298,7 +299,7 @@ impl Task {
     }
 }
 
-/// One step of the stage, which may move on.
+/// Runs one step of the current stage, which may advance the stage.
 fn advance(stage: &mut Stage, call: &mut Call<'_>, input: Input) -> Result<Step, Refusal> {
     if matches!(stage, Stage::Start) {
         *stage = match begin(call)? {
@@ -328,8 +329,8 @@ fn begin(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     (entry.handler)(call)
 }
 
-/// Unit attentions, reservations, sanitize, ready, write protection. A nexus that passed all of it at the unit's
-/// present epoch passes with one load.
+/// Checks unit attentions, reservations, sanitize, readiness and write protection. A nexus that has passed all checks at the
+/// LUN's current epoch needs only one atomic load.
 fn admit(call: &mut Call<'_>, entry: Option<&Entry>) -> Result<(), Refusal> {
     let unit = call.unit();
     let epoch = unit.epoch();
@@ -343,7 +344,7 @@ fn admit(call: &mut Call<'_>, entry: Option<&Entry>) -> Result<(), Refusal> {
     if !needs.ignores_attention
         && let Some(attentions) = state.nexuses.get_mut(&call.at.nexus.id).map(|n| &mut n.attentions)
     {
-        // A reservation comes after resets and before every other condition (SAM-5 5.3.3).
+        // A reservation conflict ranks below resets and above every other condition (SAM-5 5.3.3).
         let pending = if conflicts { attentions.take_reset() } else { attentions.take() };
         if let Some(asc) = pending {
             return Err(Sense::new(Key::UnitAttention, asc).into());
@@ -382,7 +383,7 @@ fn admit(call: &mut Call<'_>, entry: Option<&Entry>) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The refusal of a command that there is not. `known` is its operation code where that has other service actions.
+/// The error for an unsupported command. `known` is its operation code, if that has other service actions.
 fn unknown(known: Option<u8>) -> Refusal {
     match known {
         Some(opcode) if opcodes::known_opcode(opcode) => Sense::field_bit(1, 4).into(),
@@ -390,8 +391,8 @@ fn unknown(known: Option<u8>) -> Refusal {
     }
 }
 
-/// Bits of byte 1 where SCSI-2 has the logical unit number. Linux and FreeBSD send it until an INQUIRY told them that the unit
-/// is newer, and find no disk where that is an error.
+/// The bits of byte 1 that hold the LUN in SCSI-2. Linux and FreeBSD set them until an INQUIRY shows that the device is newer,
+/// and find no disk if that is treated as an error.
 const LUN_OF_SCSI_2: u8 = 0xe0;
 
 /// Length, reserved bits and NACA (SPC-4 4.2.5, SAM-5 5.2). Bits of the control byte other than NACA are ignored.
@@ -401,7 +402,7 @@ pub(crate) fn check_cdb(entry: &Entry, cdb: &[u8]) -> Result<(), Sense> {
         return Err(Sense::field(cdb.len()));
     }
     for (at, (byte, used)) in cdb.iter().zip(entry.usage).enumerate().take(n - 1).skip(1) {
-        // Commands that are newer than that use some of these bits, and have no number there.
+        // Newer commands use some of these bits, and so have no LUN there.
         let passed_over = if at == 1 && used & LUN_OF_SCSI_2 == 0 { LUN_OF_SCSI_2 } else { 0 };
         let extra = byte & !used & !passed_over;
         if extra != 0 {

@@ -1,8 +1,8 @@
 //! The logical unit, shared by all threads.
 //!
-//! Its state is behind one mutex that is never held across a step. What the fast path needs is in atomics, and `epoch`
-//! moves with everything that could make a command of some nexus fail that passed before: a nexus that passed every
-//! check at the present epoch need not take the mutex (see [`crate::nexus::Attached`]).
+//! Its state is behind one mutex, which is never held across a step. The data that the fast path needs is in atomics. `epoch`
+//! advances with every change that could make a previously allowed command fail, so a nexus that passed every check at the
+//! current epoch need not take the mutex (see [`crate::nexus::Attached`]).
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,24 +25,24 @@ use crate::{InitiatorPort, LuChange, LuConfig, LuKind, NexusId};
 #[derive(Debug)]
 pub struct LogicalUnit {
     pub(crate) kind: LuKind,
-    /// log2 of the logical block's bytes.
+    /// log2 of the logical block size.
     pub(crate) shift: u32,
     pub(crate) features: Features,
-    /// Size, blocks.
+    /// The size in blocks.
     blocks: AtomicU64,
     epoch: AtomicU64,
-    /// Writes go to the medium before their status: the write cache is off.
+    /// Set when the write cache is off, so writes reach stable storage before their status.
     write_through: AtomicBool,
     atomics: Arc<Atomics>,
     pub(crate) ranges: Arc<RangeLock>,
     pub(crate) failures: Failures,
-    /// Where its memory is a cluster's.
+    /// Set if the cluster persists the LUN's state.
     pub(crate) tie: OnceLock<Tie>,
     pub(crate) state: Mutex<State>,
 }
 
-/// Atomic writes (COMPARE AND WRITE, ORWRITE, WRITE ATOMIC) that began, and that ended: a read that saw as many begin as had
-/// ended before it was not torn by one.
+/// Counts the atomic writes (COMPARE AND WRITE, ORWRITE, WRITE ATOMIC) that have begun and ended. A read was not torn if `begun`
+/// after it equals `ended` before it.
 #[derive(Debug, Default)]
 struct Atomics {
     begun: AtomicU64,
@@ -50,22 +50,22 @@ struct Atomics {
     lending: Lending,
 }
 
-/// What a unit remembers of one nexus.
+/// A LUN's state for one nexus.
 #[derive(Debug)]
 pub(crate) struct NexusEntry {
     pub(crate) port: Arc<InitiatorPort>,
-    /// What it was told of failed flushes.
+    /// The flush failures that were reported to the nexus.
     pub(crate) told: Arc<Telling>,
     pub(crate) attentions: Attentions,
     /// PREVENT ALLOW MEDIUM REMOVAL by this nexus (SPC-4 6.15).
     pub(crate) prevents_removal: bool,
-    /// To this nexus the unit is write-protected.
+    /// Whether the LUN is write-protected for this nexus.
     pub(crate) only_reads: bool,
-    /// An error of a command that had its status before.
+    /// A deferred error of a command that has already returned its status.
     pub(crate) deferred: Option<Sense>,
 }
 
-/// What changes.
+/// The mutable state of a LUN.
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) config: LuConfig,
@@ -76,14 +76,14 @@ pub(crate) struct State {
     pub(crate) reservations: Arc<Shared>,
     pub(crate) alua: Alua,
     pub(crate) copies: Copies,
-    /// What ports that went away have heard of failed flushes.
+    /// The flush failures that disconnected ports know of.
     pub(crate) heard: Heard,
     /// The medium was ejected.
     pub(crate) ejected: bool,
 }
 
 impl State {
-    /// Raises a unit attention for every nexus but `except`. The caller moves the epoch.
+    /// Raises a unit attention for every nexus except `except`. The caller must advance the epoch.
     pub(crate) fn raise(&mut self, asc: Asc, except: Option<NexusId>) {
         for (id, entry) in &mut self.nexuses {
             if Some(*id) != except {
@@ -92,7 +92,7 @@ impl State {
         }
     }
 
-    /// Raises a unit attention for one nexus. The caller moves the epoch.
+    /// Raises a unit attention for one nexus. The caller must advance the epoch.
     pub(crate) fn raise_for(&mut self, nexus: NexusId, asc: Asc) {
         if let Some(entry) = self.nexuses.get_mut(&nexus) {
             entry.attentions.raise(asc);
@@ -105,7 +105,7 @@ impl State {
         self.reservations.activity().refusal()
     }
 
-    /// Whether the medium is there.
+    /// Checks that the LUN is online and its medium is present.
     pub(crate) fn loaded(&self) -> Result<(), Sense> {
         if !self.config.online {
             return Err(Sense::new(Key::NotReady, Asc::NOT_READY_OFFLINE));
@@ -116,7 +116,7 @@ impl State {
         Ok(())
     }
 
-    /// What REQUEST SENSE reports where no unit attention waits.
+    /// What REQUEST SENSE reports if no unit attention is pending.
     pub(crate) fn condition(&self) -> Sense {
         match self.ready() {
             Ok(()) => Sense::new(Key::NoSense, Asc::NONE),
@@ -124,12 +124,12 @@ impl State {
         }
     }
 
-    /// Whether the unit is write-protected to `nexus` in particular.
+    /// Whether the LUN is write-protected specifically for `nexus`.
     pub(crate) fn only_reads(&self, nexus: NexusId) -> bool {
         self.nexuses.get(&nexus).is_some_and(|entry| entry.only_reads)
     }
 
-    /// Whether the unit takes writes of `nexus` (SBC-3 4.14).
+    /// Checks that the LUN accepts writes from `nexus` (SBC-3 4.14).
     pub(crate) fn writable(&self, nexus: NexusId) -> Result<(), Sense> {
         if self.config.read_only || self.config.is_protected || self.only_reads(nexus) {
             return Err(Sense::new(Key::DataProtect, Asc::WRITE_PROTECTED));
@@ -142,17 +142,17 @@ impl State {
 }
 
 impl LogicalUnit {
-    /// A disk (or, by `config.kind`, a controller) on a device of these sizes.
+    /// Creates a disk (or a controller, according to `config.kind`) on a device with this geometry.
     pub fn new(config: LuConfig, geometry: Geometry, features: Features) -> Arc<Self> {
         LogicalUnit::made(config, geometry, features, Arc::default(), Arc::default())
     }
 
-    /// One on the same device as `other`: an atomic write by either of them is one to the other too.
+    /// Creates a LUN on the same device as `other`. An atomic write through either is atomic for the other too.
     pub fn beside(other: &Self, config: LuConfig, geometry: Geometry, features: Features) -> Arc<Self> {
         LogicalUnit::made(config, geometry, features, Arc::clone(&other.ranges), Arc::clone(&other.atomics))
     }
 
-    /// Data of the disk were lost, and nobody who came by this unit was told: each one's next flush says so.
+    /// Records a loss of data that no nexus of this LUN has been told about. Each nexus's next flush fails.
     pub fn lost_unheard(&self) {
         self.failures.add();
     }
@@ -194,7 +194,7 @@ impl LogicalUnit {
         unit
     }
 
-    /// The unit's state; never held across a step.
+    /// Locks the LUN's state. Never hold the lock across a step.
     pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -205,24 +205,24 @@ impl LogicalUnit {
         self.epoch.load(Ordering::Acquire)
     }
 
-    /// Something changed that commands must notice: call it after the change.
+    /// Advances the epoch. Call this after any change that commands must notice.
     pub(crate) fn moved(&self) {
         self.epoch.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Size, blocks.
+    /// The size in blocks.
     #[inline]
     pub(crate) fn blocks(&self) -> u64 {
         self.blocks.load(Ordering::Acquire)
     }
 
-    /// Whether every write must be on the medium before its status.
+    /// Whether every write must be on stable storage before its status.
     #[inline]
     pub(crate) fn write_through(&self) -> bool {
         self.write_through.load(Ordering::Acquire)
     }
 
-    /// Sets whether writes go through.
+    /// Enables or disables write-through.
     pub(crate) fn set_write_through(&self, on: bool) {
         self.write_through.store(on, Ordering::Release);
     }
@@ -237,7 +237,7 @@ impl LogicalUnit {
         Ok(self.lock().ready()?)
     }
 
-    /// Tells a nexus with its next command of an error that came after a status.
+    /// Records a deferred error, which the nexus's next command reports.
     pub(crate) fn defer(&self, nexus: NexusId, sense: Sense) {
         if let Some(entry) = self.lock().nexuses.get_mut(&nexus) {
             entry.deferred = Some(Sense { deferred: true, ..sense });
@@ -245,31 +245,31 @@ impl LogicalUnit {
         self.moved();
     }
 
-    /// Marks the time in which an atomic write is under way: reads that overlap with it in time are done again.
+    /// Marks an atomic write as in flight until the guard is dropped. Reads that overlap it in time are repeated.
     pub(crate) fn atomic_write(&self) -> AtomicWrite {
         self.atomics.begun.fetch_add(1, Ordering::SeqCst);
         AtomicWrite(Arc::clone(&self.atomics))
     }
 
-    /// Of its disk.
+    /// The lending state of the LUN's disk.
     #[inline]
     pub(crate) fn lending(&self) -> &Lending {
         &self.atomics.lending
     }
 
-    /// Atomic writes that began.
+    /// The number of atomic writes that have begun.
     #[inline]
     pub(crate) fn atomic_begun(&self) -> u64 {
         self.atomics.begun.load(Ordering::SeqCst)
     }
 
-    /// Atomic writes that ended.
+    /// The number of atomic writes that have ended.
     #[inline]
     pub(crate) fn atomic_ended(&self) -> u64 {
         self.atomics.ended.load(Ordering::SeqCst)
     }
 
-    /// Makes a change that MODE SELECT of `by` asked for; the others hear of it (SPC-4 6.9).
+    /// Applies a MODE SELECT from `by`, and raises a unit attention for the other nexuses (SPC-4 6.9).
     pub(crate) fn select(&self, change: &LuChange, by: NexusId) {
         let mut state = self.lock();
         let before = state.config.clone();
@@ -292,7 +292,7 @@ impl LogicalUnit {
     }
 }
 
-/// An atomic write is under way.
+/// A guard for an atomic write in flight.
 #[derive(Debug)]
 pub(crate) struct AtomicWrite(Arc<Atomics>);
 

@@ -59,7 +59,7 @@ pub(crate) const COMMANDS: &[Entry] = &[
     verify_entry(0xaf, "VERIFY(12)", &[0xaf, 0xf6, 255, 255, 255, 255, 255, 255, 255, 255, 0x1f, 0x04]),
 ];
 
-/// Bytes that are read at once.
+/// The number of bytes read per operation.
 const PIECE: u64 = 1 << 20;
 
 fn byte_check(cdb: &[u8]) -> u8 {
@@ -69,7 +69,7 @@ fn byte_check(cdb: &[u8]) -> u8 {
 fn verify(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     no_protection(call.cdb())?;
     let (span, against) = match byte_check(call.cdb()) {
-        // No data are transferred: the length is limited by the unit alone.
+        // No data is transferred, so only the LUN's size limits the length.
         0 => {
             let span = Span::of(call.cdb());
             span.check(call.unit())?;
@@ -114,11 +114,11 @@ fn write_and_verify(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
 }
 
 enum Against {
-    /// That it can be read is enough.
+    /// The range only needs to be readable.
     Nothing,
-    /// What of the data was not compared yet.
+    /// The data that has not been compared yet.
     Data(Bufs),
-    /// Every block is this one.
+    /// Every block must equal this one.
     Block(Bufs),
 }
 
@@ -128,7 +128,7 @@ enum Write {
     UnderWay { compare: bool },
 }
 
-/// Writes where it must, on the medium, then reads the range piece by piece and compares.
+/// Writes the data with FUA if there is any, and then reads and compares the range piece by piece.
 struct Verify {
     range: Range,
     at: u64,

@@ -1,4 +1,4 @@
-//! What passes between the machine and the engine that drives it: ids, batches, actions, and what a login asks.
+//! The interface between the state machine and the engine that drives it: IDs, batches, actions, and the queries of a login.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ macro_rules! id {
         pub struct $name(pub u64);
 
         impl $name {
-            /// The slot: small, reused, good as an index into a table of the engine.
+            /// The slot number. It is small and reused, so the engine can use it as a table index.
             pub fn index(self) -> usize {
                 (self.0 & 0xffff_ffff) as usize
             }
@@ -44,15 +44,15 @@ macro_rules! id {
 }
 
 id! {
-    /// A connection of this machine: slot and generation. A stale id is ignored wherever it is given.
+    /// A connection of this state machine: slot and generation. Every method ignores a stale ID.
     ConnId
 }
 id! {
-    /// A session of this machine: slot and generation.
+    /// A session of this state machine: slot and generation.
     SessionId
 }
 id! {
-    /// A SCSI command of this machine: slot and generation.
+    /// A SCSI command of this state machine: slot and generation.
     TaskId
 }
 id! {
@@ -60,7 +60,7 @@ id! {
     TmfId
 }
 
-/// Greatest FirstBurstLength: the unsolicited data of a full command window must leave room for R2Ts.
+/// Maximum FirstBurstLength. The unsolicited data of a full command window must leave buffer space for R2Ts.
 pub const FIRST_BURST_MAX: u32 = base::limits::RECV_DATA_SEGMENT_MAX;
 
 const _: () = {
@@ -73,50 +73,50 @@ const _: () = {
     );
 };
 
-/// What every call gets from outside.
+/// The context that the engine passes to every call.
 pub struct Cx<'a> {
-    /// Now.
+    /// The current time.
     pub now: Mono,
-    /// Buffers of the thread.
+    /// The thread's buffer pool.
     pub pool: &'a Pool,
-    /// Unpredictable bytes.
+    /// A source of random bytes.
     pub entropy: &'a mut dyn Entropy,
-    /// What exists and who may use it.
+    /// The targets, and who may use them.
     pub directory: &'a mut dyn Directory,
 }
 
-/// The ends of a new connection.
+/// The addresses of a new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerInfo {
     /// The initiator's address.
     pub peer: SocketAddr,
-    /// The address that it came to.
+    /// The local address that the initiator connected to.
     pub local: SocketAddr,
     /// The portal group of that address.
     pub portal_group: u16,
 }
 
-/// How a machine is set up. [`MachineConfig::default`] takes every limit from `base::limits`.
+/// The state machine's configuration. [`MachineConfig::default`] takes every limit from `base::limits`.
 #[derive(Clone, Debug)]
 pub struct MachineConfig {
-    /// The number of the machine's thread, as [`Directory::register_session`] and [`Directory::find_session`] name it.
+    /// The number of the state machine's thread, as used by [`Directory::register_session`] and [`Directory::find_session`].
     pub thread: u32,
-    /// Connections that this machine holds at most.
+    /// Maximum number of connections.
     pub connections_max: usize,
-    /// Connections before the end of their login, and those of discovery sessions, that this machine holds at most.
+    /// Maximum number of connections that have not completed their login or belong to discovery sessions.
     pub unauthenticated_max: usize,
-    /// Sessions (discovery included) that this machine holds at most.
+    /// Maximum number of sessions, including discovery sessions.
     pub sessions_max: usize,
     /// Seconds that a login may take.
     pub login_seconds_max: u64,
     /// Seconds without progress of a pending send before the connection is dropped.
     pub tx_stall_seconds_max: u64,
-    /// Write data of one session that is gathered at a time, bytes; not below
-    /// `base::limits::TRANSFER_BYTES_MAX` plus the unsolicited data of a full command window.
+    /// Maximum bytes of write data that one session buffers at a time. Must be at least `base::limits::TRANSFER_BYTES_MAX` plus
+    /// the unsolicited data of a full command window.
     pub session_write_bytes_max: usize,
-    /// Write data of all sessions that is gathered and written at a time, bytes.
+    /// Maximum bytes of write data that all sessions buffer and write at a time.
     pub write_bytes_max: usize,
-    /// Replies queued on one connection before it is not read any more, bytes.
+    /// Bytes of queued replies at which a connection stops being read.
     pub connection_tx_bytes_max: usize,
 }
 
@@ -137,106 +137,107 @@ impl Default for MachineConfig {
     }
 }
 
-/// Why a connection was not taken.
+/// Why a connection was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// The machine holds as many connections as it may.
+    /// The connection limit is reached.
     #[error("too many connections (limit {0})")]
     TooManyConnections(usize),
-    /// Too many connections have not finished their login, and none has to give way to this one.
+    /// Too many connections have not finished their login, and none can be evicted for this one.
     #[error("too many connections that are not logged in (limit {0})")]
     TooManyUnauthenticated(usize),
 }
 
-/// What the engine does next. Drained by [`crate::Machine::poll_action`] after each turn.
+/// An action for the engine. The engine drains them with [`crate::Machine::poll_action`] after each loop iteration.
 #[derive(Debug)]
 pub enum Action {
-    /// [`crate::Machine::take_tx`] has something, unless a send is out already.
+    /// [`crate::Machine::take_tx`] has data, unless a send is already in flight.
     Transmit(ConnId),
-    /// [`crate::Machine::take_rx`] gives room again after it gave none.
+    /// [`crate::Machine::take_rx`] provides buffers again, after it had returned none.
     Resume(ConnId),
-    /// Run the command. Answered by `task_done`, or after [`Action::AbortTask`] by `task_aborted`.
+    /// Run the command. The engine replies with `task_done`, or with `task_aborted` after [`Action::AbortTask`].
     Execute {
-        /// Its handle.
+        /// The task's ID.
         task: TaskId,
-        /// Its session.
+        /// The task's session.
         session: SessionId,
         /// The 8-byte LUN field.
         lun: u64,
         /// The command with all of its write data.
         command: scsi::Command,
     },
-    /// Stop the task. Answered by exactly one `task_aborted` when nothing of the task runs any more, or by `task_done`
-    /// where it had ended already; a reply is thrown away.
+    /// Abort the task. The engine replies with exactly one `task_aborted` once nothing of the task is running, or with
+    /// `task_done` if it had already ended. Any SCSI reply is discarded.
     AbortTask {
-        /// Which.
+        /// The task to abort.
         task: TaskId,
     },
-    /// Carry out what concerns more than the session's own tasks (the machine aborts those by itself, in parallel). The
-    /// engine calls [`crate::Machine::abort_tasks`] for every other session that is concerned, resets the units, and
-    /// answers by `tmf_done` when all of that is over. ABORT TASK SET comes here only for the check of the LUN.
+    /// Perform the part of a task management function that goes beyond the session's own tasks, which the state machine aborts in
+    /// parallel. The engine calls [`crate::Machine::abort_tasks`] for every other affected session, resets the LUNs, and then
+    /// calls `tmf_done`. ABORT TASK SET is passed on only to check that the LUN exists.
     Manage {
-        /// Its handle.
+        /// The function's ID.
         tmf: TmfId,
-        /// The session that asks.
+        /// The requesting session.
         session: SessionId,
         /// The 8-byte LUN field; 0 for target resets.
         lun: u64,
-        /// What to do.
+        /// The function to perform.
         function: TmfFunction,
     },
-    /// The tasks of an [`crate::Machine::abort_tasks`] call are gone.
+    /// The tasks of an [`crate::Machine::abort_tasks`] call have ended.
     TasksAborted {
-        /// As given with the call.
+        /// The token that was passed to the call.
         token: u64,
     },
     /// A normal session reached the full feature phase.
     SessionUp {
-        /// Which.
+        /// The new session.
         session: SessionId,
     },
-    /// A session that was up is over: all of its connections are closed and all of its tasks are gone. The id is dead.
+    /// A session that was up has ended: all of its connections are closed and all of its tasks have ended. Its ID is now invalid.
     SessionDown {
-        /// Which.
+        /// The session that ended.
         session: SessionId,
-        /// By a logout: every answer has arrived.
+        /// Whether it ended with a logout, so that every reply has arrived.
         logged_out: bool,
     },
     /// Move the connection to another thread: [`crate::Machine::extract`] here, [`crate::Machine::adopt`] there.
     Handover {
-        /// Which.
+        /// The connection to move.
         conn: ConnId,
-        /// Where its session lives.
+        /// The thread that runs its session.
         thread: u32,
     },
-    /// The connection is over and its id dead: shut the socket. Comes exactly once for every connection that was
-    /// accepted and not extracted, also after `conn_failed`. Where it ends in order, what was to be sent is sent; a
-    /// connection that is given up (no sign of life, reinstatement) is closed with a send still out. A batch that is out
-    /// may be given back (it is ignored) or dropped.
+    /// The connection has ended and its ID is invalid: shut down the socket. This comes exactly once for every connection that
+    /// was accepted and not extracted, even after `conn_failed`.
+    ///
+    /// After an orderly end, all queued data has been sent. A connection that is dropped (NOP-In timeout, reinstatement) may be
+    /// closed with a send still in flight. An outstanding batch may be dropped, or returned and then ignored.
     Close(ConnId),
 }
 
 /// Task management functions that reach the engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TmfFunction {
-    /// Abort all tasks of this nexus on the unit; the machine does it, the engine says whether the unit exists.
+    /// Abort all tasks of this nexus on the LUN. The state machine does that, and the engine only reports whether the LUN exists.
     AbortTaskSet,
-    /// Abort all tasks of all nexuses on the unit.
+    /// Abort all tasks of all nexuses on the LUN.
     ClearTaskSet,
-    /// Reset the unit.
+    /// Reset the LUN.
     LogicalUnitReset,
-    /// Reset all units of the target.
+    /// Reset all LUNs of the target.
     TargetWarmReset,
-    /// Reset all units of the target and close all of its other sessions; the machine closes the asking one.
+    /// Reset all LUNs of the target and close its other sessions. The state machine closes the requesting session.
     TargetColdReset,
 }
 
 /// How a task management function ended (RFC 7143 11.6.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TmfResponse {
-    /// Done.
+    /// The function is complete.
     Complete,
-    /// There is no such unit.
+    /// The LUN does not exist.
     LunDoesNotExist,
     /// The function is not supported.
     NotSupported,
@@ -247,14 +248,14 @@ pub enum TmfResponse {
 /// How a session is closed by management.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseHow {
-    /// Ask the initiator to log out, and drop the session when it did not within this time.
+    /// Ask the initiator to log out, and drop the session if it has not done so in time.
     AsyncLogout {
-        /// The time.
+        /// The timeout.
         seconds: u16,
     },
-    /// Say that it is dropped, and drop it.
+    /// Notify the initiator that the session is dropped, and drop it.
     DropNow,
-    /// Drop it without a word, whether its peer still reads or not.
+    /// Drop the session without sending anything, whether or not the peer is still reading.
     Cut,
 }
 
@@ -263,19 +264,19 @@ pub enum CloseHow {
 pub enum AsyncEvent {
     /// A SCSI asynchronous event with sense data.
     Scsi {
-        /// The unit.
+        /// The LUN field.
         lun: u64,
         /// Sense data.
         sense: Vec<u8>,
     },
-    /// The tasks of the unit are being terminated (FastAbort sessions only; nothing is sent on others).
+    /// The LUN's tasks are being terminated. This is sent only on FastAbort sessions.
     TasksTerminated {
-        /// The unit.
+        /// The LUN field.
         lun: u64,
     },
 }
 
-/// A connection on its way to another thread: what it received so far.
+/// A connection in transit to another thread, with the bytes that it has received so far.
 #[derive(Debug)]
 pub struct Transfer {
     pub(crate) bytes: Vec<u8>,
@@ -288,15 +289,15 @@ pub struct Transfer {
 pub struct Stats {
     /// SCSI commands received.
     pub commands: u64,
-    /// SCSI responses sent, with those inside Data-In.
+    /// SCSI responses sent, including status in Data-In PDUs.
     pub responses: u64,
     /// PDUs received.
     pub pdus_in: u64,
     /// PDUs sent.
     pub pdus_out: u64,
-    /// Data of writes received, bytes.
+    /// Bytes of write data received.
     pub bytes_in: u64,
-    /// Data of reads sent, bytes.
+    /// Bytes of read data sent.
     pub bytes_out: u64,
     /// Header and data digest errors.
     pub digest_errors: u64,
@@ -307,34 +308,34 @@ pub struct Stats {
 /// A connection of a session.
 #[derive(Clone, Debug)]
 pub struct ConnectionInfo {
-    /// Its id.
+    /// The connection's ID in the state machine.
     pub id: ConnId,
-    /// Connection id of the initiator.
+    /// The initiator's connection ID (CID).
     pub cid: u16,
-    /// Its ends.
+    /// The connection's addresses.
     pub peer: PeerInfo,
-    /// What was negotiated.
+    /// The negotiated parameters.
     pub params: ConnectionParams,
 }
 
 /// A session, as management shows it.
 #[derive(Clone, Debug)]
 pub struct SessionInfo {
-    /// Its id.
+    /// The session's ID.
     pub id: SessionId,
-    /// Target.
+    /// The target ID.
     pub tid: i32,
     /// Names, ISID and portal group.
     pub key: Arc<SessionKey>,
-    /// InitiatorAlias, where one was given.
+    /// InitiatorAlias, if one was declared.
     pub initiator_alias: Option<String>,
-    /// Which life of which cluster node it belongs to, where the initiator said it.
+    /// The cluster node and incarnation that the session belongs to, if the initiator declared them.
     pub life: Option<base::Life>,
     /// The session's handle at the target.
     pub tsih: u16,
-    /// Its connections.
+    /// The session's connections.
     pub connections: Vec<ConnectionInfo>,
-    /// What was negotiated.
+    /// The negotiated parameters.
     pub params: SessionParams,
     /// Counters.
     pub stats: Stats,
@@ -342,29 +343,29 @@ pub struct SessionInfo {
     pub tasks: u32,
 }
 
-/// What identifies a session in the world (RFC 7143 4.4.3).
+/// The globally unique identity of a session (RFC 7143 4.4.3).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SessionKey {
     /// Initiator's name.
     pub initiator: IscsiName,
     /// Initiator session id.
     pub isid: [u8; 6],
-    /// Target's name, as its directory has it.
+    /// The target's name, as spelled in the directory.
     pub target: String,
     /// Target portal group.
     pub portal_group: u16,
 }
 
-/// Who wants to log in or discover.
+/// The initiator that is logging in or discovering targets.
 #[derive(Clone, Debug)]
 pub struct Who {
     /// Initiator's name.
     pub initiator: IscsiName,
-    /// Which life of which cluster node it is, where it says so.
+    /// The initiator's cluster node and incarnation, if it declares them.
     pub life: Option<base::Life>,
-    /// Its address.
+    /// The initiator's address.
     pub peer: SocketAddr,
-    /// The address that it came to.
+    /// The local address that the initiator connected to.
     pub local: SocketAddr,
     /// The portal group of that address.
     pub portal_group: u16,
@@ -373,11 +374,11 @@ pub struct Who {
 /// What authentication a login needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuthPolicy {
-    /// Who may log in; empty: anybody, without authentication.
+    /// The accounts that may log in. If empty, anyone may log in without authentication.
     pub incoming: Vec<Account>,
-    /// How the target proves itself to initiators that ask for it.
+    /// The account that the target authenticates as, for initiators that request mutual CHAP.
     pub outgoing: Option<Account>,
-    /// CHAP algorithms that are allowed, best first; empty: all that are known.
+    /// The allowed CHAP algorithms, in order of preference. If empty, all are allowed.
     pub algorithms: Vec<Algorithm>,
 }
 
@@ -386,7 +387,7 @@ pub struct AuthPolicy {
 pub enum PortalAddress {
     /// An address.
     Socket(SocketAddr),
-    /// A name; an IPv6 address in brackets.
+    /// A host name, or an IPv6 address in brackets, with a port.
     Host(String, u16),
 }
 
@@ -404,103 +405,103 @@ impl fmt::Display for PortalAddress {
 pub struct TargetListing {
     /// iSCSI name.
     pub name: String,
-    /// Its portals with their portal group tags.
+    /// The target's portals, with their portal group tags.
     pub portals: Vec<(PortalAddress, u16)>,
 }
 
 /// A target that an initiator may log in to.
 #[derive(Clone, Debug)]
 pub struct TargetLogin {
-    /// Its number.
+    /// The target ID.
     pub tid: i32,
     /// iSCSI name.
     pub name: String,
-    /// The tag that this target has for the portal; none: the portal's own.
+    /// The target's own tag for the portal. `None` uses the portal's tag.
     pub portal_group: Option<u16>,
-    /// TargetAlias; empty: none.
+    /// TargetAlias, or empty for none.
     pub alias: String,
-    /// What authentication it needs.
+    /// The authentication that the target requires.
     pub auth: AuthPolicy,
-    /// What it negotiates. Unsolicited data is bounded to [`FIRST_BURST_MAX`], and data is always in order.
+    /// The target's negotiation settings. Unsolicited data is capped at [`FIRST_BURST_MAX`], and data is always in order.
     pub params: Settings,
-    /// Seconds without input after which the initiator is asked for a sign of life; 0: never.
+    /// Seconds without input after which the initiator is sent a NOP-In. 0 disables this.
     pub nop_interval: u32,
-    /// Unanswered questions before the connection is dropped.
+    /// The number of unanswered NOP-Ins after which the connection is dropped.
     pub nop_count: u32,
-    /// Commands in flight of one session, at most `base::limits::COMMANDS_PER_SESSION_MAX`.
+    /// Maximum commands in flight per session, capped at `base::limits::COMMANDS_PER_SESSION_MAX`.
     pub max_queue_cmd: u32,
 }
 
-/// Why a login goes no further (RFC 7143 11.13.5).
+/// Why a login is refused (RFC 7143 11.13.5).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LoginRefusal {
     /// 0x0203: there is no such target.
     NotFound,
-    /// 0x0204: the target was there and is gone.
+    /// 0x0204: the target has been removed.
     Removed,
-    /// 0x0202: this initiator may not use it.
+    /// 0x0202: this initiator may not use the target.
     NotAuthorized,
-    /// 0x0301: it is offline or fenced.
+    /// 0x0301: the target is offline or fenced.
     Unavailable,
     /// 0x0302: out of resources.
     OutOfResources,
-    /// 0x0101 or 0x0102: it is elsewhere.
+    /// 0x0101 or 0x0102: the target has moved.
     Redirect {
-        /// Where.
+        /// The new address.
         to: PortalAddress,
-        /// For ever.
+        /// Whether the move is permanent.
         permanent: bool,
     },
 }
 
-/// Why nobody gets in who asks, whatever the target.
+/// Why an initiator is fenced from all targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fenced {
-    /// 0x0202, and [`base::LIFE_KEY`] with [`base::LIFE_FENCED`]: this life of a cluster node is over for good.
+    /// 0x0202, with [`base::LIFE_KEY`] set to [`base::LIFE_FENCED`]: this incarnation of a cluster node is fenced permanently.
     Life,
-    /// 0x0301, so that it tries again: this initiator is shut out until its node is back in the cluster.
+    /// 0x0301, so that the initiator retries: it is refused until its node rejoins the cluster.
     Initiator,
 }
 
-/// Where a session is.
+/// The location of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionPlace {
-    /// The machine's thread.
+    /// The thread that runs the session.
     pub thread: u32,
     /// The session's handle.
     pub tsih: u16,
 }
 
-/// The answer to [`Directory::register_session`].
+/// The result of [`Directory::register_session`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionSlot {
-    /// The session is this thread's now.
+    /// The session now belongs to this thread.
     Registered {
-        /// A handle that no other session of the daemon has; not 0.
+        /// A non-zero handle that is unique within the daemon.
         tsih: u16,
     },
-    /// A session of this key lives on that thread (which may be the asking one).
+    /// A session with this key runs on the given thread, which may be the caller's.
     OnThread(u32),
-    /// There are as many sessions as there may be.
+    /// The session limit is reached.
     Full,
 }
 
-/// What a login asks the daemon. Every question is answered at once.
+/// The queries that a login makes to the daemon. All are answered synchronously.
 pub trait Directory {
     /// Authentication of discovery sessions.
     fn discovery_auth(&self) -> AuthPolicy;
     /// The targets that `who` may see.
     fn visible_targets(&self, who: &Who) -> Vec<TargetListing>;
-    /// Whether `who` may log in to `target`, whose name is in any letter case. Asked when a login begins, and again when it is
-    /// about to become a session.
+    /// Checks whether `who` may log in to `target`, whose name is case-insensitive. Called when a login begins, and again just
+    /// before it becomes a session.
     fn login(&self, who: &Who, target: &str) -> Result<TargetLogin, LoginRefusal>;
-    /// Whether `who` is fenced. Asked last of all, when the login is about to become a session or a part of one: whoever
-    /// fences it meanwhile finds either that session or no login any more.
+    /// Checks whether `who` is fenced. Called last, just before the login creates or joins a session, so that a concurrent fence
+    /// either finds the session or makes the login fail.
     fn admit(&self, who: &Who) -> Result<(), Fenced>;
-    /// Makes the session of `key` that of `thread`, atomically over all threads.
+    /// Assigns the session of `key` to `thread`, atomically across all threads.
     fn register_session(&mut self, key: &SessionKey, thread: u32) -> SessionSlot;
-    /// Where the session of `key` is.
+    /// Looks up the location of the session of `key`.
     fn find_session(&self, key: &SessionKey) -> Option<SessionPlace>;
-    /// The session is over.
+    /// Unregisters a session that has ended.
     fn unregister_session(&mut self, key: &SessionKey, tsih: u16);
 }

@@ -1,8 +1,9 @@
-//! The short way: a READ or WRITE that its unit does at once becomes no task. It goes from the bytes that were received to the queue of
-//! what is sent.
+//! The fast path: a READ or WRITE that its LUN completes synchronously creates no task. It goes straight from the received bytes
+//! to the send queue.
 //!
-//! Of the commands that were received with it, it overtakes only reads and writes with the SIMPLE attribute, and no write of its own
-//! blocks: behind any other PDU, the rest of a receive goes the long way. Commands of earlier receives have begun.
+//! Among the commands of the same receive, it overtakes only reads and writes with the SIMPLE attribute, and never a write to its
+//! own blocks. After any other PDU, the rest of the receive takes the slow path. Commands from earlier receives have already
+//! begun.
 
 use std::ops::Range;
 
@@ -21,39 +22,39 @@ use crate::rx::DIRECT_MIN;
 use crate::session::{Admit, Kind, Session, State};
 use crate::tx::{Out, Payload, Plan, Shape};
 
-/// Each Data-In of a loan costs two system calls: smaller ones are better copied.
+/// Minimum Data-In size for a loan. Each lent segment costs two system calls, so smaller ones are cheaper to copy.
 const LENT_SEGMENT_MIN: u32 = 64 * 1024;
-/// Large reads that are copied go so many at a time, up to so many bytes: a send for each one costs a quarter more.
+/// Large copied reads are sent in groups of this many, up to the byte limit below. One send per read costs a quarter more.
 const GATHERED_READS: u32 = 4;
 const GATHERED_BYTES_MAX: u32 = 1 << 20;
-/// After so many commands in a row that had to go the long way, the rest of what was received is not asked for.
+/// After this many consecutive commands have fallen back to the slow path, the rest of the receive skips the fast path.
 const DECLINED_MAX: u32 = 4;
 
-/// The units of sessions. What they do here ends with GOOD, and all bytes transferred; the rest they decline.
+/// The sessions' LUNs, for the fast path. A command either completes with GOOD and all bytes transferred, or is declined.
 pub trait Units {
-    /// The data of a READ of `len` bytes. `lend`: a loan will do.
+    /// Tries a READ of `len` bytes. `lend` allows a zero-copy loan of pages.
     fn read(&mut self, session: SessionId, lun: u64, cdb: &[u8; 16], len: u32, lend: bool) -> Option<Found>;
-    /// Whether a WRITE is done.
+    /// Tries a WRITE. Returns whether it completed.
     fn write(&mut self, session: SessionId, lun: u64, cdb: &[u8; 16], data: &[u8]) -> bool;
 }
 
-/// What became of the next PDU.
+/// The outcome for the next PDU.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Next {
     Answered,
-    /// It is not there yet.
+    /// The PDU has not fully arrived yet.
     Missing,
-    /// Enough is to be sent.
+    /// Enough data is queued for sending.
     Full,
-    /// It goes the long way, and may be overtaken.
+    /// The PDU takes the slow path, and later commands may overtake it.
     Declined,
-    /// It goes the long way.
+    /// The PDU takes the slow path, and must not be overtaken.
     Other,
 }
 
 impl Machine {
-    /// Looks at what was received, and has `units` do what they can. True where it stopped since `bytes_max` wait to be sent, or
-    /// a few large reads: this call or [`Machine::pump`] has to follow then.
+    /// Processes the received bytes, letting `units` complete what they can. Returns true if it stopped because `bytes_max`
+    /// bytes, or a few large reads, are queued for sending. The caller must then call this method or [`Machine::pump`] again.
     pub fn pump_at_once(
         &mut self,
         cx: &mut Cx<'_>,
@@ -91,7 +92,7 @@ impl Machine {
     }
 }
 
-/// Whether nothing goes on that a command would have to wait for, and no answer has to be kept.
+/// Whether a command would have nothing to wait for, and its reply need not be retained for recovery.
 fn is_calm(conn: &Conn, session: &Session) -> bool {
     (conn.phase, session.kind, session.state) == (Phase::Full, Kind::Normal, State::LoggedIn)
         && !conn.rx.hold
@@ -103,7 +104,7 @@ fn is_calm(conn: &Conn, session: &Session) -> bool {
         && session.jobs.is_empty()
 }
 
-/// Answers one command after the other: why that ended, and whether there were any.
+/// Answers consecutive commands. Returns why it stopped, and whether it answered any.
 fn run(
     conn: &mut Conn,
     session: &mut Session,
@@ -170,7 +171,7 @@ fn answer(
         let most = params.first_burst_len.min(conn.max_recv_segment).min(DIRECT_MIN);
         let is_whole =
             pdu.final_ && pdu.data_len == len && len <= most && len % 4 == 0 && params.immediate_data;
-        // Writes keep their order.
+        // A write must not overtake earlier tasks.
         if !is_whole || format.data_digest || !session.tasks.is_empty() {
             return left_write(conn, &pdu);
         }
@@ -215,7 +216,7 @@ fn answer(
     Next::Answered
 }
 
-/// A write goes the long way.
+/// Leaves a write to the slow path, and records its blocks so that no read overtakes it.
 fn left_write(conn: &mut Conn, pdu: &ScsiCommand) -> Next {
     if conn.rx.unbegun.len() >= base::limits::COMMANDS_PER_SESSION_MAX as usize {
         return Next::Other;

@@ -1,4 +1,4 @@
-//! Ends: of connections, of sessions, and the deadlines that lead to them.
+//! Closing connections and sessions, and the timeouts that cause it.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ use crate::task::TaskState;
 use crate::tmf::TmfKind;
 use crate::tx::Payload;
 
-/// Seconds that a connection that is given up has to take what is queued.
+/// Seconds that a closing connection has to send its queued data.
 const DRAIN_SECONDS: u64 = 2;
-/// Seconds without progress after which data that was asked for is asked for again (recovery level above 0).
+/// Seconds without progress after which requested data is requested again (recovery levels above 0).
 const RECOVER_SECONDS: u64 = 5;
 
 impl Machine {
-    /// Ends a connection: it is not read any more, leaves its session, and is closed once what is queued is sent (or
-    /// at once, by the kind of the end).
+    /// Ends a connection. It is no longer read and leaves its session. Depending on `ending`, it is closed immediately or once
+    /// its queue is sent.
     pub(crate) fn end_conn(&mut self, cx: &mut Cx<'_>, id: ConnId, ending: Ending) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let was = conn.phase;
@@ -101,12 +101,12 @@ impl Machine {
         } else if !live && keeps_tasks {
             self.session_failed(cx, session);
         } else if !live || (level < 2 && !clean) {
-            // Below level 2 there is no recovery but that of the session (RFC 7143 7.1.1).
+            // Below level 2, the only recovery is session recovery (RFC 7143 7.1.1).
             self.session_down(cx, session);
         }
     }
 
-    /// Takes a session down whose last connection was to be replaced and was not.
+    /// Takes a session down if the login that was to replace its last connection has failed.
     pub(crate) fn check_deserted(&mut self, cx: &mut Cx<'_>, id: SessionId) {
         let Some(s) = self.sessions.get(id).filter(|s| s.state == State::LoggedIn && s.expects == 0) else {
             return;
@@ -148,7 +148,7 @@ impl Machine {
         self.check_gone(cx, id);
     }
 
-    /// Takes a session down at once, and its connections with it, whatever they still have to send.
+    /// Takes a session and its connections down immediately, discarding unsent data.
     pub(crate) fn cut_session(&mut self, cx: &mut Cx<'_>, id: SessionId, why: &'static str) {
         for conn in self.sessions.get(id).map(|s| s.conns.clone()).unwrap_or_default() {
             self.end_conn(cx, conn, Ending::Dropped(why));
@@ -156,7 +156,7 @@ impl Machine {
         self.session_down(cx, id);
     }
 
-    /// Frees a session that is down once nothing is left of it.
+    /// Frees a session that is down, once it has no tasks or connections left.
     pub(crate) fn check_gone(&mut self, cx: &mut Cx<'_>, id: SessionId) {
         let gone = |s: &&crate::session::Session| {
             s.state == State::Ending && s.tasks.is_empty() && s.conns.is_empty()
@@ -266,7 +266,7 @@ impl Machine {
         self.reply(id, &Response::Async(message), data);
     }
 
-    /// When something is due on a connection.
+    /// The connection's next deadline.
     pub(crate) fn conn_deadline(&self, id: ConnId) -> Mono {
         let Some(conn) = self.conns.get(id) else { return Mono::NEVER };
         let stall = Duration::from_secs(self.config.tx_stall_seconds_max);
@@ -286,7 +286,7 @@ impl Machine {
         }
     }
 
-    /// Does what is due on a connection.
+    /// Handles a connection's expired deadline.
     pub(crate) fn conn_due(&mut self, cx: &mut Cx<'_>, id: ConnId) {
         if self.conn_deadline(id) > cx.now {
             return;
@@ -304,7 +304,7 @@ impl Machine {
         }
     }
 
-    /// Asks for a sign of life (RFC 7143 11.19), or gives the connection up after enough of them.
+    /// Sends a NOP-In ping (RFC 7143 11.19), or drops the connection if too many are unanswered.
     fn ping(&mut self, cx: &mut Cx<'_>, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let target = conn.session.and_then(|s| self.sessions.get(s)).and_then(|s| s.target.as_ref());
@@ -320,7 +320,7 @@ impl Machine {
         self.tell(id, &Response::NopIn(pdu), Payload::None);
     }
 
-    /// Does what is due on a session.
+    /// Handles a session's expired deadlines.
     pub(crate) fn session_due(&mut self, cx: &mut Cx<'_>, id: SessionId) {
         let Some(s) = self.sessions.get_mut(id) else { return };
         if s.close_by.min(s.retain_until) <= cx.now {
@@ -342,7 +342,7 @@ impl Machine {
         }
     }
 
-    /// Sees to it that data that was asked for is looked after (recovery level above 0).
+    /// Arms the timer that re-requests missing data (recovery levels above 0).
     pub(crate) fn watch_data(&mut self, cx: &Cx<'_>, id: SessionId) {
         let Some(s) = self.sessions.get(id) else { return };
         if s.recovery_level() == 0 || s.recover_at != Mono::NEVER || s.state != State::LoggedIn {

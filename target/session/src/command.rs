@@ -1,4 +1,4 @@
-//! SCSI commands: from their PDU through their data to the engine, and their replies back (RFC 7143 4.2.2, 11.3, 11.4,
+//! SCSI commands: receives their PDUs and data, passes them to the engine, and sends their replies (RFC 7143 4.2.2, 11.3, 11.4,
 //! 11.7, 11.8).
 
 use base::limits::{IMMEDIATE_COMMANDS_PER_SESSION_MAX, TRANSFER_BYTES_MAX};
@@ -20,7 +20,7 @@ use crate::tx::{Out, Payload, Plan, Shape, segments_of};
 use crate::write::{Fault, Take, WriteData};
 
 impl Machine {
-    /// The header of a SCSI Command: decides where its immediate data goes.
+    /// Handles the header of a SCSI Command, and decides where its immediate data goes.
     pub(crate) fn command_header(&mut self, cx: &mut Cx<'_>, id: ConnId, pdu: &ScsiCommand) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let Some(s) = conn.session.and_then(|s| self.sessions.get(s)) else { return };
@@ -50,7 +50,7 @@ impl Machine {
         conn.rx.sink = if fits { Sink::Task { task, at: 0 } } else { Sink::Discard };
     }
 
-    /// A whole SCSI Command.
+    /// Handles a complete SCSI Command.
     pub(crate) fn command_pdu(
         &mut self,
         cx: &mut Cx<'_>,
@@ -69,7 +69,7 @@ impl Machine {
             if s.recovery_level() == 0 {
                 self.protocol_error(cx, id, RejectReason::DataDigestError, "data digest error");
             } else {
-                // The command was not received; the initiator sends it again (RFC 7143 7.8).
+                // The command counts as not received, and the initiator sends it again (RFC 7143 7.8).
                 self.reject(id, &bhs, RejectReason::DataDigestError);
             }
             return;
@@ -107,7 +107,7 @@ impl Machine {
         }
     }
 
-    /// The number of a PDU that is not a command was received: it is due, or it is kept as `held` until it is.
+    /// Consumes the CmdSN of a PDU that is not a command. If the number is not due yet, `held` is queued until it is.
     pub(crate) fn consume(
         &mut self,
         cx: &mut Cx<'_>,
@@ -132,7 +132,7 @@ impl Machine {
         }
     }
 
-    /// Delivers everything whose number is due now.
+    /// Delivers all held PDUs whose CmdSN is now due.
     pub(crate) fn deliver_held(&mut self, cx: &mut Cx<'_>, session: SessionId) {
         loop {
             let Some(s) = self.sessions.get_mut(session) else { return };
@@ -149,7 +149,7 @@ impl Machine {
         self.pass_barriers(cx, session);
     }
 
-    /// A command whose turn has come.
+    /// Starts a command whose CmdSN is due.
     fn start_task(&mut self, cx: &mut Cx<'_>, id: TaskId) {
         let Some(task) = self.tasks.get_mut(id) else { return };
         let Some(s) = self.sessions.get_mut(task.session) else { return };
@@ -164,7 +164,7 @@ impl Machine {
         }
     }
 
-    /// A command that waits for no other one.
+    /// Enables a command that no longer waits for another one.
     pub(crate) fn enable_task(&mut self, cx: &mut Cx<'_>, id: TaskId) {
         let Some(task) = self.tasks.get_mut(id) else { return };
         let Some(s) = self.sessions.get_mut(task.session) else { return };
@@ -192,7 +192,7 @@ impl Machine {
         self.progress(cx, id);
     }
 
-    /// Does what a command's data allows: run it, fail it, or ask for more.
+    /// Runs a command, fails it, or requests more data, depending on the state of its data.
     pub(crate) fn progress(&mut self, cx: &mut Cx<'_>, id: TaskId) {
         let Some(task) = self.tasks.get_mut(id).filter(|t| t.state == TaskState::Gathering) else { return };
         if let Some(fault) = task.write.failed() {
@@ -216,7 +216,7 @@ impl Machine {
         self.ask_for_data(cx, id);
     }
 
-    /// Sends the R2Ts that may go out.
+    /// Sends the R2Ts that are currently allowed.
     fn ask_for_data(&mut self, cx: &Cx<'_>, id: TaskId) {
         let Some(task) = self.tasks.get_mut(id) else { return };
         let Some(s) = self.sessions.get(task.session) else { return };
@@ -237,12 +237,12 @@ impl Machine {
         }
     }
 
-    /// The header of a Data-Out: decides where its data goes.
+    /// Handles the header of a Data-Out, and decides where its data goes.
     pub(crate) fn data_out_header(&mut self, id: ConnId, pdu: &DataOut) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let Some(s) = conn.session.and_then(|s| self.sessions.get_mut(s)) else { return };
         let recovers = s.recovery_level() > 0;
-        // Data of a command that is over or was aborted is still under way now and then: it goes nowhere, silently.
+        // Data for a finished or aborted command may still arrive. Discard it silently.
         let Some(&task_id) = s.tasks.get(&pdu.itt.0) else { return };
         let Some(task) = self.tasks.get_mut(task_id) else { return };
         if task.conn != id
@@ -258,7 +258,7 @@ impl Machine {
         }
     }
 
-    /// A whole Data-Out.
+    /// Handles a complete Data-Out.
     pub(crate) fn data_out_pdu(
         &mut self,
         cx: &mut Cx<'_>,
@@ -291,7 +291,7 @@ impl Machine {
         self.progress(cx, task_id);
     }
 
-    /// A command ended.
+    /// Reports that a command has ended with `reply`.
     pub fn task_done(&mut self, cx: &mut Cx<'_>, id: TaskId, reply: Reply) {
         if let Some(sense) = &reply.sense {
             self.abort_dormant_after_reset(cx, id, sense);
@@ -336,7 +336,7 @@ impl Machine {
             DataIn::Bufs(b) => Payload::Bufs(b),
         };
         let total = u32::try_from(payload.len()).unwrap_or(u32::MAX).min(task.expected_in);
-        // RFC 7143 11.7.3: status travels in Data-In only where it is GOOD or CONDITION MET and has no sense data.
+        // RFC 7143 11.7.3: Data-In carries the status only if it is GOOD or CONDITION MET, without sense data.
         let alone =
             total > 0 && reply.sense.is_none() && matches!(reply.status, Status::Good | Status::ConditionMet);
         if total > 0 {
@@ -380,7 +380,7 @@ impl Machine {
         s.tasks.values().copied().filter(|t| self.tasks.get(*t).is_some_and(&which)).collect()
     }
 
-    /// Aborts a task; true where it is gone already, otherwise it is when the engine says so.
+    /// Aborts a task. Returns true if it has already ended. Otherwise it ends when the engine reports that.
     pub(crate) fn abort_task(&mut self, cx: &mut Cx<'_>, id: TaskId) -> bool {
         let Some(task) = self.tasks.get_mut(id) else { return true };
         match task.state {
@@ -401,7 +401,7 @@ impl Machine {
         }
     }
 
-    /// Nothing of an aborted command runs any more.
+    /// Reports that an aborted command has stopped running.
     pub fn task_aborted(&mut self, cx: &mut Cx<'_>, id: TaskId) {
         if self.tasks.get(id).is_some_and(|t| t.state == TaskState::Aborting) {
             self.release_aborted(cx, id);
@@ -419,7 +419,7 @@ impl Machine {
         self.release_task(cx, id);
     }
 
-    /// Frees a task and lets everybody who waited for that go on.
+    /// Frees a task, and resumes everything that was waiting for it.
     fn release_task(&mut self, cx: &mut Cx<'_>, id: TaskId) {
         let Some(task) = self.tasks.remove(id) else { return };
         let Some(s) = self.sessions.get_mut(task.session) else { return };
@@ -453,7 +453,7 @@ impl Machine {
         self.task_gone(cx, task.session, id);
     }
 
-    /// Rejects the current PDU and gives the connection up.
+    /// Rejects the current PDU and ends the connection.
     pub(crate) fn protocol_error(
         &mut self,
         cx: &mut Cx<'_>,
@@ -468,18 +468,18 @@ impl Machine {
     }
 }
 
-/// R2Ts that are out for one command, whatever was negotiated: their numbers must differ in a tag's 6 bits.
+/// Maximum outstanding R2Ts per command, whatever was negotiated. Their numbers must be distinct in the tag's 6 bits.
 const OUTSTANDING_R2T_MAX: u32 = 32;
 
-/// Tags of R2Ts. A command is found by its own tag; this keeps R2Ts apart from each other and from those of commands
-/// before that had the same tag: 20 bits of slot, 6 of its generation, 6 of the R2T's number. 0xffffffff does not
-/// come out, slots being far fewer than 2^20.
+/// The target transfer tag of an R2T. A command is looked up by its own tag, so this tag only distinguishes R2Ts from each other
+/// and from those of earlier commands with the same tag. It has 20 bits of slot, 6 of generation and 6 of R2T number. It is never
+/// 0xffffffff, because there are far fewer than 2^20 slots.
 fn transfer_tag(id: TaskId, r2t_sn: u32) -> Tag {
     let (index, generation) = crate::slots::SlotId::parts(id);
     Tag((index as u32 & 0xf_ffff) | ((generation & 0x3f) << 20) | (r2t_sn << 26))
 }
 
-/// The CDB's length by its operation code (SPC-4 4.2.5.1), at most what is there.
+/// The CDB's length according to its operation code (SPC-4 4.2.5.1), capped at the bytes received.
 fn cdb_len(cdb: &[u8; 16], rest: usize) -> usize {
     match cdb[0] {
         0x00..=0x1f => 6,
@@ -546,7 +546,7 @@ fn new_task(s: &Session, conn: ConnId, pdu: &ScsiCommand, ahs: &Ahs<'_>) -> Task
     }
 }
 
-/// Whether the immediate data of a command is as agreed (RFC 7143 13.11, 13.14); fails the command where not.
+/// Whether a command's immediate data obeys the negotiated rules (RFC 7143 13.11, 13.14). If not, the command is failed.
 fn accepts_immediate(s: &Session, pdu: &ScsiCommand, write: &mut WriteData) -> bool {
     if pdu.data_len == 0 {
         return write.healthy();
@@ -559,7 +559,7 @@ fn accepts_immediate(s: &Session, pdu: &ScsiCommand, write: &mut WriteData) -> b
     write.healthy()
 }
 
-/// CHECK CONDITION for data that went wrong on the way (RFC 7143 11.4.7.2).
+/// The CHECK CONDITION for a failed data transfer (RFC 7143 11.4.7.2).
 fn fault_reply(fault: Fault) -> Reply {
     const ABORTED_COMMAND: u8 = 0x0b;
     const ILLEGAL_REQUEST: u8 = 0x05;

@@ -1,6 +1,6 @@
-//! A connection: its framing, its send queue, its numbers, and where in its life it is.
+//! A connection: its framing, send queue, sequence numbers and phase.
 //!
-//! RFC 7143 8.1 (target side), as far as a machine without sockets sees it:
+//! The states of RFC 7143 8.1 (target side), as far as they apply to a state machine without sockets:
 //!
 //! ```text
 //!            accept/adopt                 final Login Response              Logout Request
@@ -25,21 +25,21 @@ use crate::strangers::Place;
 use crate::text::TextExchange;
 use crate::tx::{Format, Out, Tx};
 
-/// Where a connection is in its life; see the module.
+/// The phase of a connection. The module documentation has the state diagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     /// Before the end of the login.
     Login,
     /// In the full feature phase.
     Full,
-    /// Nothing more is read; what is queued goes out, at the longest until `close_by`.
+    /// Nothing more is read. Queued data is sent, until `close_by` at the latest.
     Closing,
 }
 
 /// MaxRecvDataSegmentLength before it is negotiated (RFC 7143 13.12), and in the login.
 pub(crate) const DEFAULT_SEGMENT: u32 = 8192;
 
-/// See the module.
+/// The state of one connection.
 pub(crate) struct Conn {
     pub peer: PeerInfo,
     pub phase: Phase,
@@ -48,15 +48,15 @@ pub(crate) struct Conn {
     pub rx: Rx,
     pub tx: Tx,
     pub format: Format,
-    /// What this side declared.
+    /// The MaxRecvDataSegmentLength that this side declared.
     pub max_recv_segment: u32,
     pub stat_sn: Serial,
-    /// What the initiator has acknowledged: everything before.
+    /// The initiator has acknowledged every StatSN before this one.
     pub acked: Serial,
     /// Sent and not acknowledged (recovery level above 0 only).
     pub unacked: VecDeque<Out>,
     pub unacked_bytes: usize,
-    /// Responses are kept until they are acknowledged.
+    /// Whether responses are retained until they are acknowledged.
     pub keeps: bool,
     pub login: Option<Box<Login>>,
     pub text: Option<Box<TextExchange>>,
@@ -65,12 +65,12 @@ pub(crate) struct Conn {
     pub pings: u32,
     pub ping_tag: u32,
     pub login_by: Mono,
-    /// Its place among the strangers, while it is one.
+    /// The connection's entry among the unauthenticated connections, while it is one.
     pub stranger: Option<Place>,
     pub close_by: Mono,
-    /// The greatest deadline that the machine's timers hold for this connection.
+    /// The latest deadline that the state machine's timers hold for this connection.
     pub timer_at: Mono,
-    /// `Action::Transmit` is on its way.
+    /// Whether an `Action::Transmit` is pending.
     pub announced: bool,
     /// PDUs received.
     pub pdus_in: u64,
@@ -112,7 +112,7 @@ impl Conn {
         }
     }
 
-    /// Bytes that it holds for its peer.
+    /// The bytes of memory held on behalf of the peer.
     pub fn held_bytes(&self) -> usize {
         let login = self.login.as_ref().map_or(0, |l| l.held_bytes());
         self.rx.held_bytes() + self.tx.queued_bytes() + self.unacked_bytes + login
@@ -134,7 +134,7 @@ impl Conn {
         Tag(self.ping_tag)
     }
 
-    /// Numbers of a PDU whose ExpCmdSN and MaxCmdSN are filled in when it is sent.
+    /// Placeholder numbers for a PDU. ExpCmdSN and MaxCmdSN are filled in when it is sent.
     pub fn no_numbers() -> TargetNumbers {
         TargetNumbers::default()
     }

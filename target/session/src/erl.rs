@@ -1,8 +1,8 @@
-//! Error recovery levels 1 and 2 (RFC 7143 7): responses are kept until they are acknowledged, and sent again when a
-//! SNACK asks for them; at level 2 a lost connection's tasks go on on another one.
+//! Error recovery levels 1 and 2 (RFC 7143 7). Responses are retained until they are acknowledged, and resent when a SNACK
+//! requests them. At level 2, a lost connection's tasks continue on another connection.
 //!
-//! What is kept is bounded: beyond that the oldest data, then the oldest responses are forgotten, and a SNACK for them
-//! is rejected, after which the initiator goes to a higher level of recovery.
+//! Retention is bounded. Beyond the limits, the oldest data and then the oldest responses are dropped. A SNACK for them is
+//! rejected, and the initiator escalates to a higher level of recovery.
 
 use iscsi::pdu::{R2t, RejectReason, Response, Snack, SnackType, Tag, TmfRequest, TmfResponse};
 use iscsi::serial::Serial;
@@ -13,13 +13,13 @@ use crate::machine::Machine;
 use crate::task::TaskState;
 use crate::tx::{Format, Out, Payload, Plan, Shape, segment_len, segment_start, segments_of};
 
-/// Data that is kept for one connection.
+/// Maximum bytes of data retained per connection.
 const UNACKED_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Responses that are kept for one connection.
+/// Maximum number of responses retained per connection.
 const UNACKED_MAX: usize = 1024;
 
 impl Machine {
-    /// ExpStatSN came: everything before it has arrived (RFC 7143 4.2.2.2).
+    /// Handles ExpStatSN, which acknowledges everything before it (RFC 7143 4.2.2.2).
     pub(crate) fn acknowledge(&mut self, id: ConnId, exp_stat_sn: Serial) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         if exp_stat_sn == conn.acked || !exp_stat_sn.within(conn.acked, conn.stat_sn) {
@@ -38,12 +38,12 @@ impl Machine {
         conn.unacked_bytes -= freed;
     }
 
-    /// Forgets the oldest of what is kept, as far as it is too much.
+    /// Drops the oldest retained responses that exceed the limits.
     pub(crate) fn bound_unacked(&mut self, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let acked = conn.acked;
         let mut freed = 0;
-        // What was acknowledged while it was on its way out need not be kept at all.
+        // Responses that were acknowledged while being sent need not be retained.
         conn.unacked.retain(|out| {
             let keep = !out.stat_sn.precedes(acked);
             freed += if keep { 0 } else { out.payload.len() };
@@ -84,7 +84,7 @@ impl Machine {
         }
     }
 
-    /// Responses again, with the numbers that they had.
+    /// Resends responses with their original numbers.
     fn status_again(&mut self, id: ConnId, pdu: &Snack) -> bool {
         let Some(conn) = self.conns.get_mut(id) else { return false };
         let first = if pdu.begin == Serial(0) && pdu.run_len == 0 { conn.acked } else { pdu.begin };
@@ -115,7 +115,7 @@ impl Machine {
         found == wanted
     }
 
-    /// Data-In again.
+    /// Resends Data-In PDUs.
     fn data_again(&mut self, id: ConnId, pdu: &Snack) -> bool {
         let Some(conn) = self.conns.get_mut(id) else { return false };
         let format = conn.format;
@@ -136,7 +136,7 @@ impl Machine {
         valid
     }
 
-    /// R2Ts again that are not answered yet.
+    /// Resends unanswered R2Ts.
     fn r2t_again(&mut self, id: ConnId, pdu: &Snack) -> bool {
         let Some(session) = self.conns.get(id).and_then(|c| c.session) else { return false };
         let task =
@@ -159,7 +159,7 @@ impl Machine {
         !again.is_empty()
     }
 
-    /// TASK REASSIGN (RFC 7143 7.2.2, 11.5.1): a task of a lost connection goes on on this one.
+    /// TASK REASSIGN (RFC 7143 7.2.2, 11.5.1): continues a lost connection's task on this connection.
     pub(crate) fn reassign(&mut self, cx: &mut Cx<'_>, id: ConnId, session: SessionId, pdu: &TmfRequest) {
         let Some(s) = self.sessions.get_mut(session) else { return };
         if s.recovery_level() < 2 {
@@ -208,8 +208,8 @@ impl Machine {
         }
     }
 
-    /// Sends what a lost connection had sent, or was to send, for a command, with numbers of this connection. Data-In
-    /// before `exp_data_sn` has arrived, where the segments are still the same.
+    /// Resends what a lost connection had sent or queued for a command, with this connection's numbers. Data-In before
+    /// `exp_data_sn` has arrived, provided that the segmentation is unchanged.
     fn send_orphans(&mut self, id: ConnId, orphans: Vec<Out>, exp_data_sn: Serial) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let format = conn.format;
@@ -218,7 +218,7 @@ impl Machine {
                 Shape::Whole(_) => true,
                 Shape::Data(plan) => {
                     let count = segments_of(plan.total, format);
-                    // The status is in the last one: that is sent in any case.
+                    // Always send the last PDU, because it carries the status.
                     let from = exp_data_sn.0.min(count - 1);
                     aim(plan, from, count - from, format);
                     plan.status.is_some()
@@ -230,7 +230,7 @@ impl Machine {
         self.announce(id);
     }
 
-    /// Keeps what a lost connection had for its commands, for a reassignment.
+    /// Retains a lost connection's responses for a later reassignment.
     pub(crate) fn keep_orphans(&mut self, id: ConnId, session: SessionId) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let mut outs: Vec<Out> = conn.unacked.drain(..).collect();
@@ -246,7 +246,7 @@ impl Machine {
     }
 }
 
-/// Makes a plan for `run` Data-In PDUs from number `begin` on.
+/// Adjusts a plan to send `run` Data-In PDUs, starting with number `begin`.
 fn aim(plan: &mut Plan, begin: u32, run: u32, format: Format) {
     let start = u32::try_from(segment_start(begin, format)).unwrap_or(plan.total).min(plan.total);
     let mut end = start;

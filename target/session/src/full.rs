@@ -1,4 +1,4 @@
-//! The full feature phase (RFC 7143 7, 8.1 S5): what each PDU of an initiator does there, in the order of CmdSN.
+//! The full feature phase (RFC 7143 7, 8.1 S5): handles each initiator PDU, in CmdSN order.
 
 use iscsi::pdu::{
     LogoutReason, LogoutRequest, LogoutResponse, LogoutResponsePdu, NopIn, NopOut, PduError, RejectReason,
@@ -14,11 +14,11 @@ use crate::session::{Admit, Held};
 use crate::tmf::{TmfJob, TmfKind};
 use crate::tx::Payload;
 
-/// Data of PDUs that wait for their CmdSN, over a session: only several connections make any wait, and only briefly.
+/// Maximum data per session in PDUs that wait for their CmdSN. PDUs wait only with several connections, and only briefly.
 const HELD_BYTES_MAX: usize = 256 * 1024;
 
 impl Machine {
-    /// A header: decides where the data segment goes.
+    /// Handles a header, and decides where the data segment goes.
     pub(crate) fn full_header(&mut self, cx: &mut Cx<'_>, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         if let Some(s) = conn.session.and_then(|s| self.sessions.get_mut(s)) {
@@ -59,7 +59,7 @@ impl Machine {
         }
     }
 
-    /// A whole PDU; `intact`: its data digest is right.
+    /// Handles a complete PDU. `intact` says whether its data digest is correct.
     pub(crate) fn full_pdu(
         &mut self,
         cx: &mut Cx<'_>,
@@ -104,7 +104,7 @@ impl Machine {
         }
     }
 
-    /// A PDU whose turn has come.
+    /// Handles a PDU whose CmdSN is due.
     pub(crate) fn deliver(&mut self, cx: &mut Cx<'_>, id: ConnId, request: Request, data: Vec<u8>) {
         if self.conns.get(id).is_none_or(|c| c.phase != Phase::Full) {
             return;
@@ -118,7 +118,7 @@ impl Machine {
         }
     }
 
-    /// RFC 7143 11.18: an answer to a NOP-In counts as input (it was counted when it came); a ping is echoed.
+    /// RFC 7143 11.18. A ping is echoed. A reply to a NOP-In needs nothing more, because it counted as input on arrival.
     fn nop_out(&mut self, id: ConnId, pdu: &NopOut, mut data: Vec<u8>) {
         let Some(conn) = self.conns.get(id).filter(|_| !pdu.itt.is_reserved()) else { return };
         data.truncate(conn.format.max_segment as usize);
@@ -202,7 +202,7 @@ impl Machine {
         self.reply(id, &Response::Logout(pdu), Payload::None);
     }
 
-    /// The tasks of a logout are gone.
+    /// Completes a logout, once its tasks have ended.
     pub(crate) fn logout_done(
         &mut self,
         cx: &mut Cx<'_>,
@@ -225,7 +225,7 @@ impl Machine {
     }
 }
 
-/// CmdSN and the immediate bit of PDUs that have them and are no commands.
+/// The CmdSN and immediate bit of a non-command PDU that has them.
 fn cmd_sn(request: &Request) -> Option<(Serial, bool)> {
     match request {
         Request::NopOut(p) => Some((p.cmd_sn, p.immediate)),

@@ -1,12 +1,12 @@
-//! Where a login meets sessions: who logs in to what, which session it makes, joins or replaces, and the entry into the
-//! full feature phase (RFC 7143 6.3.1, 6.3.5, 6.3.6, 11.12.6).
+//! Connects a login to a session: identifies the initiator and target, creates, joins or replaces a session, and enters the full
+//! feature phase (RFC 7143 6.3.1, 6.3.5, 6.3.6, 11.12.6).
 //!
-//! | TSIH | session of this name, ISID, target, group | result |
+//! | TSIH | session with this name, ISID, target and group | result |
 //! |---|---|---|
 //! | 0 | none | a new session |
-//! | 0 | there is one | session reinstatement: it goes first |
-//! | its own | there is one, CID not in it | another connection |
-//! | its own | there is one, CID in it | connection reinstatement: that connection goes first |
+//! | 0 | exists | session reinstatement: the old session ends first |
+//! | the session's | exists, without this CID | an additional connection |
+//! | the session's | exists, with this CID | connection reinstatement: the old connection ends first |
 //! | other | any | 0x020a |
 
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::tx::Format;
 type Refusal = (LoginStatus, String);
 
 impl Machine {
-    /// Looks at the names in the first text (RFC 7143 6.3: they have to be there), before anything is negotiated.
+    /// Checks the names that the first text must contain (RFC 7143 6.3), before anything is negotiated.
     pub(crate) fn identify(
         &mut self,
         cx: &mut Cx<'_>,
@@ -45,7 +45,7 @@ impl Machine {
             .map_err(|e| (LoginStatus::InitiatorError, format!("InitiatorName: {e}")))?;
         let who = Who {
             initiator: name,
-            // What is no life ends the negotiation.
+            // An invalid value makes the negotiation fail later.
             life: text.get(LIFE_KEY).and_then(|life| life.parse().ok()),
             peer: conn.peer.peer,
             local: conn.peer.local,
@@ -116,7 +116,7 @@ impl Machine {
         Err((status, "refused by the directory".into()))
     }
 
-    /// Finds the session that the login is for; on another thread, the connection goes there.
+    /// Finds the session that the login is for. If it runs on another thread, the connection is handed over.
     fn find_session(
         &mut self,
         cx: &Cx<'_>,
@@ -131,7 +131,7 @@ impl Machine {
             }
             return Ok(());
         };
-        // One that is on its way here comes with the mail, and so must this login.
+        // If the session is moving here, it arrives through the message queue, so this login must queue behind it.
         let Some(&session) = self.by_key.get(key).filter(|_| place.thread == self.config.thread) else {
             self.login_leaves(id, place.thread);
             return Ok(());
@@ -145,7 +145,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Whether a session takes another connection.
+    /// Checks whether a session accepts another connection.
     fn may_join(&self, session: SessionId, pdu: &LoginRequest) -> Result<(), Refusal> {
         let Some(s) = self.sessions.get(session).filter(|s| s.state != State::Ending) else {
             return Err((LoginStatus::SessionDoesNotExist, "the session is going down".into()));
@@ -160,7 +160,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The last request was answered but for its final response, whose text is `data`.
+    /// Finishes a login for which only the final response, with the text `data`, remains to be sent.
     pub(crate) fn login_finish(&mut self, cx: &mut Cx<'_>, id: ConnId, data: Vec<u8>) {
         if let Some(conn) = self.conns.get_mut(id) {
             conn.login_mut().last_text = data;
@@ -168,7 +168,7 @@ impl Machine {
         self.login_goes_on(cx, id);
     }
 
-    /// Ends a login whose last request was answered, unless something has to go first.
+    /// Completes a login whose last request was processed, unless an old session or connection must end first.
     pub(crate) fn login_goes_on(&mut self, cx: &mut Cx<'_>, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == Phase::Login) else { return };
         let login = conn.login_mut();
@@ -192,14 +192,14 @@ impl Machine {
             (SessionType::Normal, Some(session)) => self.join(cx, id, session),
         };
         match result {
-            // It waits, or it went on already: what had to go was gone at once.
+            // The login is waiting, or has already continued because the old session or connection ended immediately.
             Ok(None) => {}
             Ok(Some(session)) => self.enter_full_feature(cx, id, session),
             Err((status, why)) => self.refuse(cx, id, status, &why),
         }
     }
 
-    /// Whoever shuts somebody out ends his sessions, and finds no login that is under way: what let this one in has to hold still.
+    /// Rechecks the rules that admitted this login. Revoking access ends existing sessions, but does not find logins in progress.
     fn judge_again(&mut self, cx: &mut Cx<'_>, id: ConnId) -> Result<(), Refusal> {
         let Some(login) = self.conns.get(id).and_then(|c| c.login.as_deref()) else { return Ok(()) };
         let Some(who) = &login.who else { return Ok(()) };
@@ -221,7 +221,7 @@ impl Machine {
         }
     }
 
-    /// A login is over, by its end or by that of its connection: nobody is to wake it any more.
+    /// Removes a login from its session's waiters, because the login or its connection has ended.
     pub(crate) fn login_ended(&mut self, id: ConnId) {
         let Some(key) = self.conns.get(id).and_then(|c| c.login.as_ref()).and_then(|l| l.key.clone()) else {
             return;
@@ -231,7 +231,7 @@ impl Machine {
         }
     }
 
-    /// A new session, after the one of the same key is gone (RFC 7143 6.3.5).
+    /// Creates a session, after any session with the same key has ended (RFC 7143 6.3.5).
     fn new_session(&mut self, cx: &mut Cx<'_>, id: ConnId, kind: Kind) -> Result<Option<SessionId>, Refusal> {
         let Some(login) = self.conns.get(id).and_then(|c| c.login.as_ref()) else { return Ok(None) };
         let (key, target) = (login.key.clone(), login.target.clone());
@@ -299,12 +299,12 @@ impl Machine {
         Ok(Some(session))
     }
 
-    /// Takes an old session down at once: its initiator has come back and knows nothing of it.
+    /// Takes an old session down immediately, because its initiator has reconnected and no longer knows it.
     fn replace_session(&mut self, cx: &mut Cx<'_>, old: SessionId) {
         self.cut_session(cx, old, "its session is replaced");
     }
 
-    /// Another connection of a session, after the one of the same CID is gone (RFC 7143 6.3.6).
+    /// Adds a connection to a session, after any connection with the same CID has ended (RFC 7143 6.3.6).
     fn join(
         &mut self,
         cx: &mut Cx<'_>,
@@ -327,7 +327,7 @@ impl Machine {
                 _ => self.tasks_of(session, |t| t.conn == old),
             };
             self.login_waits(id);
-            // While it has no connection the session must not go down.
+            // Keep the session alive while it has no connection.
             if let Some(s) = self.sessions.get_mut(session) {
                 s.expects += 1;
             }
@@ -338,7 +338,7 @@ impl Machine {
         Ok(Some(session))
     }
 
-    /// The final response, and everything that holds from then on.
+    /// Sends the final response, and applies the negotiated parameters.
     fn enter_full_feature(&mut self, cx: &mut Cx<'_>, id: ConnId, session: SessionId) {
         let Some(tsih) = self.sessions.get(session).map(|s| s.info.tsih) else { return };
         let Some(conn) = self.conns.get_mut(id) else { return };
@@ -390,8 +390,7 @@ impl Machine {
     }
 }
 
-/// What of a target's settings goes into a negotiation: bounded unsolicited data, data in order, and a recovery level
-/// that is supported.
+/// Restricts a target's settings for a negotiation: bounded unsolicited data, in-order data, and a supported recovery level.
 fn bounded(mut settings: Settings, recovery_level_max: u8) -> Settings {
     let s = &mut settings.session;
     s.first_burst_len = s.first_burst_len.min(FIRST_BURST_MAX);

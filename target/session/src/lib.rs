@@ -1,7 +1,7 @@
-//! The iSCSI target's session machine (RFC 7143): connections, login, sessions, commands, task management and error
-//! recovery, without any input or output of its own.
+//! The iSCSI target's sans-IO session state machine (RFC 7143): connections, login, sessions, commands, task management and error
+//! recovery.
 //!
-//! One [`Machine`] belongs to one thread and owns that thread's connections and sessions. The engine hands in bytes,
+//! Each [`Machine`] belongs to one thread, and owns that thread's connections and sessions. The engine feeds it bytes,
 //! completions and time, and takes out bytes and [`Action`]s.
 //!
 //! ```text
@@ -11,19 +11,21 @@
 //!                   └────▶ erl (SNACK, reassign)              bytes ◀──────── tx ◀──────── queued PDUs
 //! ```
 //!
-//! Buffers are moved out for an operation and handed back with its completion: what [`Machine::take_rx`] and
-//! [`Machine::take_tx`] give comes back by [`Machine::rx_done`] and [`Machine::tx_done`]; a command's data goes with
-//! [`Action::Execute`] and comes back in its [`scsi::Reply`].
+//! Buffers move out for an operation, and come back with its completion. The batches from [`Machine::take_rx`] and
+//! [`Machine::take_tx`] return through [`Machine::rx_done`] and [`Machine::tx_done`]. A command's data leaves with
+//! [`Action::Execute`], and comes back in its [`scsi::Reply`].
 //!
-//! An engine whose units do reads and writes at once takes the short way: [`Machine::rx_put`], [`Machine::pump_at_once`].
+//! An engine whose LUNs complete reads and writes synchronously uses the fast path: [`Machine::rx_put`] and
+//! [`Machine::pump_at_once`].
 //!
 //! Invariants:
 //! * Every accepted connection ends with exactly one [`Action::Close`], or with [`Machine::extract`] or [`Machine::move_out`].
-//! * Every session that was announced by [`Action::SessionUp`] ends with exactly one [`Action::SessionDown`], after the last
-//!   of its tasks is gone: of this machine, or of the one that it has moved to.
-//! * Every [`Action::Execute`] is answered once, by `task_done` or (after [`Action::AbortTask`]) `task_aborted`; the command's
-//!   tag is free only then.
-//! * What a peer can make the machine hold is bounded by `base::limits` and the constants beside the code that holds it.
+//! * Every session announced by [`Action::SessionUp`] ends with exactly one [`Action::SessionDown`], after its last task has
+//!   ended. That action comes from this state machine, or from the one that the session has moved to.
+//! * Every [`Action::Execute`] is answered once, by `task_done` or (after [`Action::AbortTask`]) by `task_aborted`. Only then is
+//!   the command's tag free.
+//! * The memory that a peer can make the state machine hold is bounded by `base::limits` and by the constants next to the code
+//!   that holds it.
 
 mod api;
 mod at_once;
