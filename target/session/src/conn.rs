@@ -68,7 +68,7 @@ pub(crate) struct Conn {
     /// The connection's entry among the unauthenticated connections, while it is one.
     pub stranger: Option<Place>,
     pub close_by: Mono,
-    /// The latest deadline that the state machine's timers hold for this connection.
+    /// The deadline of the timer that is currently armed for this connection.
     pub timer_at: Mono,
     /// Whether an `Action::Transmit` is pending.
     pub announced: bool,

@@ -9,12 +9,12 @@
 //!             └─CSG=operational, no authentication needed──▶ Operational                  waits
 //! ```
 //!
-//! A request's text is complete when its C bit is 0; until then each piece is answered by an empty response. An answer
-//! that is longer than a segment goes out in pieces, each asked for by an empty request. Whatever is refused is answered
-//! with class and detail (RFC 7143 11.13.5), and the connection is closed.
+//! A request's text is complete when its C bit is 0. Until then, each piece gets an empty response. An answer that is longer than
+//! one segment is sent in pieces, each requested by an empty request. A refused login gets a status class and detail (RFC 7143
+//! 11.13.5), and its connection is closed.
 //!
-//! Until the session's thread is known, what was received is kept, so that the connection can be handed over and the
-//! login replayed; responses that were sent by then (empty ones, to C bits) are not sent again.
+//! Until the session's thread is known, the received bytes are retained, so that the connection can be handed over and the login
+//! replayed. Responses that were already sent (the empty ones for C bits) are not sent again.
 
 use std::sync::Arc;
 
@@ -35,34 +35,34 @@ use crate::machine::{Ending, Machine};
 use crate::rx::Sink;
 use crate::tx::{Out, Payload};
 
-/// A login under way.
+/// A login in progress.
 pub(crate) struct Login {
     text: Accumulator,
     pub negotiator: Negotiator,
     auth: Option<TargetAuth>,
-    /// What `auth` asks for.
+    /// The policy that `auth` enforces.
     pub policy: AuthPolicy,
-    /// The stage that the next request has to be in; any before the first.
+    /// The stage that the next request must be in. `None` allows any stage for the first request.
     stage: Option<LoginStage>,
-    /// The first request: later ones have to agree with it.
+    /// The first request, which later ones must agree with.
     pub first: Option<LoginRequest>,
     last: Option<LoginRequest>,
     exchanges: u32,
-    /// What was received, until it is known where the session lives.
+    /// The received bytes, retained until the session's thread is known.
     raw: Option<Vec<u8>>,
     responses: u32,
-    /// Responses that another thread has sent already.
+    /// The number of responses that another thread has already sent.
     skip: u32,
     answer: Option<Outgoing>,
-    /// Known after the names.
+    /// Set once the names have been received.
     pub who: Option<Who>,
     pub target: Option<Arc<TargetLogin>>,
     pub key: Option<Arc<SessionKey>>,
     pub joins: Option<SessionId>,
     leaves: Option<u32>,
-    /// The final response waits for something to be gone.
+    /// Whether the final response waits for an old session or connection to end.
     pub waits: bool,
-    /// Its text.
+    /// The text of the final response.
     pub last_text: Vec<u8>,
 }
 
@@ -91,22 +91,22 @@ impl Login {
         }
     }
 
-    /// This login was begun on another thread, which sent so many responses.
+    /// Records that this login began on another thread, which sent `responses` responses.
     pub fn adopted(&mut self, responses: u32) {
         self.skip = responses;
     }
 
-    /// Bytes of text that it holds.
+    /// The bytes of text held.
     pub fn held_bytes(&self) -> usize {
         self.raw.as_ref().map_or(0, Vec::capacity) + self.last_text.capacity()
     }
 
-    /// Whether it goes on on another thread.
+    /// Whether the login continues on another thread.
     pub fn leaves(&self) -> bool {
         self.leaves.is_some()
     }
 
-    /// What was received, and how many responses were sent.
+    /// Takes the received bytes, and the number of responses sent.
     pub fn take_raw(&mut self) -> (Vec<u8>, u32) {
         (self.raw.take().unwrap_or_default(), self.responses)
     }
@@ -117,14 +117,14 @@ impl Conn {
         self.login.get_or_insert_with(|| Box::new(Login::new()))
     }
 
-    /// Numbers before there is a session: the login's own CmdSN, and no window (RFC 7143 11.13).
+    /// The sequence numbers before a session exists: the login's own CmdSN, and no window (RFC 7143 11.13).
     pub fn login_numbers(&self) -> TargetNumbers {
         let sn = self.login.as_ref().and_then(|l| l.first).map_or(Serial(0), |f| f.cmd_sn);
         TargetNumbers { stat_sn: Serial(0), exp_cmd_sn: sn, max_cmd_sn: sn }
     }
 }
 
-/// A refusal: the status, and what the log says.
+/// A refusal: the status, and the reason to log.
 type Refusal = (LoginStatus, String);
 
 fn refusal<T>(status: LoginStatus, why: impl Into<String>) -> Result<T, Refusal> {
@@ -132,7 +132,7 @@ fn refusal<T>(status: LoginStatus, why: impl Into<String>) -> Result<T, Refusal>
 }
 
 impl Machine {
-    /// A header before the end of the login.
+    /// Handles a header during the login.
     pub(crate) fn login_header(&mut self, cx: &mut Cx<'_>, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let bhs = *conn.rx.bhs();
@@ -151,7 +151,7 @@ impl Machine {
         }
     }
 
-    /// A whole Login Request.
+    /// Handles a complete Login Request.
     pub(crate) fn login_pdu(&mut self, cx: &mut Cx<'_>, id: ConnId, request: &Request, data: &[u8]) {
         let Request::Login(pdu) = request else { return };
         if let Err((status, why)) = self.login_request(cx, id, pdu, data) {
@@ -204,7 +204,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The complete text of a request.
+    /// Handles the complete text of a request.
     fn login_text(
         &mut self,
         cx: &mut Cx<'_>,
@@ -251,7 +251,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Sends the next response, with what was answered now, and goes to the next stage where everything is ready.
+    /// Sends the next response with the new answers in `out`, and moves to the next stage if everything is ready.
     fn login_answer(&mut self, cx: &mut Cx<'_>, id: ConnId, out: TextWriter) {
         let Some(login) = self.conns.get_mut(id).and_then(|c| c.login.as_deref_mut()) else { return };
         let Some(pdu) = login.last else { return };
@@ -345,7 +345,7 @@ impl Machine {
         self.end_conn(cx, id, Ending::Protocol("login refused"));
     }
 
-    /// Ends the login of somebody who is fenced, and says so to a cluster node of ours.
+    /// Refuses the login of a fenced initiator. A Plinth cluster node is told that it is fenced.
     pub(crate) fn refuse_fenced(&mut self, cx: &mut Cx<'_>, id: ConnId, fenced: Fenced) {
         let mut text = TextWriter::new();
         match fenced {
@@ -367,7 +367,7 @@ impl Machine {
         self.refuse_with(cx, id, status, "redirected", &text);
     }
 
-    /// Everything queued for a connection in its login is sent.
+    /// Called when everything queued for a connection in its login has been sent.
     pub(crate) fn login_sent(&mut self, id: ConnId) {
         let thread = self.conns.get(id).and_then(|c| c.login.as_ref()).and_then(|l| l.leaves);
         if let Some(thread) = thread {
@@ -375,14 +375,14 @@ impl Machine {
         }
     }
 
-    /// The connection will have its session on `thread`.
+    /// Marks the connection for handover to `thread`, which runs its session.
     pub(crate) fn login_leaves(&mut self, id: ConnId, thread: u32) {
         if let Some(conn) = self.conns.get_mut(id) {
             conn.login_mut().leaves = Some(thread);
         }
     }
 
-    /// What tells who logs in to what, once.
+    /// Records the initiator, and the target's authentication policy and settings. Called once per login.
     pub(crate) fn set_identity(&mut self, id: ConnId, who: Who, auth: AuthPolicy, settings: Settings) {
         if let Some(conn) = self.conns.get_mut(id) {
             let login = conn.login_mut();
@@ -395,7 +395,7 @@ impl Machine {
 }
 
 impl Login {
-    /// RFC 7143 6.3.1, 11.12: what has to be the same in every request of a login.
+    /// Checks the fields that must be the same in every request of a login (RFC 7143 6.3.1, 11.12).
     fn check(&mut self, pdu: &LoginRequest) -> Result<(), Refusal> {
         if pdu.version_min > VERSION {
             return refusal(LoginStatus::UnsupportedVersion, "version 0 is spoken here");
@@ -419,7 +419,7 @@ impl Login {
     }
 }
 
-/// What a response to a header that does not parse says.
+/// Extracts the fields needed to respond to a header that does not parse.
 fn from_header(bhs: &Bhs) -> (LoginStage, [u8; 6], Tag) {
     let mut isid = [0; 6];
     isid.copy_from_slice(&bhs[8..14]);

@@ -1,4 +1,4 @@
-//! The machine's own state and the calls of the engine; the rules live in the modules beside it.
+//! The state machine's own state, and the methods that the engine calls. The protocol rules are in the sibling modules.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, VecDeque};
@@ -19,7 +19,7 @@ use crate::task::Task;
 use crate::tmf::TmfJob;
 use crate::tx::{Out, Payload};
 
-/// Batches that are kept for reuse.
+/// Maximum number of batches retained for reuse.
 const SPARE_BATCHES: usize = 64;
 
 /// Why a connection ends.
@@ -31,9 +31,9 @@ pub(crate) enum Ending {
     Recovery,
     /// The socket failed or was closed by the peer.
     Lost,
-    /// Given up at once.
+    /// Dropped immediately.
     Dropped(&'static str),
-    /// The peer broke the protocol, or was told that this ends; what is queued still goes out.
+    /// The peer violated the protocol, or was told that the connection ends. Queued data is still sent.
     Protocol(&'static str),
 }
 
@@ -61,7 +61,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// A machine without connections.
+    /// Creates a state machine without connections.
     pub fn new(config: MachineConfig) -> Self {
         Machine {
             config,
@@ -78,7 +78,7 @@ impl Machine {
         }
     }
 
-    /// Takes a new connection.
+    /// Accepts a new connection.
     pub fn accept(&mut self, cx: &mut Cx<'_>, peer: PeerInfo) -> Result<ConnId, Refused> {
         let by = cx.now + Duration::from_secs(self.config.login_seconds_max);
         self.add_conn(cx, peer, by)
@@ -106,7 +106,7 @@ impl Machine {
         Ok(id)
     }
 
-    /// Takes a connection that another thread's machine gave away.
+    /// Adopts a connection that another thread's state machine has handed over.
     #[allow(clippy::needless_pass_by_value, reason = "a transfer is used up")]
     pub fn adopt(&mut self, cx: &mut Cx<'_>, peer: PeerInfo, from: Transfer) -> Result<ConnId, Refused> {
         let id = self.add_conn(cx, peer, from.deadline)?;
@@ -114,7 +114,7 @@ impl Machine {
             conn.login_mut().adopted(from.responses_sent);
         }
         for piece in from.bytes.chunks(2048) {
-            // What does not fit was sent without waiting for a Login Response, which no initiator may do.
+            // Input that does not fit was sent without waiting for a Login Response, which no initiator may do.
             let Some(mut batch) = self.take_rx(cx, id).filter(|b| b.staging.len() >= piece.len()) else {
                 self.end_conn(cx, id, Ending::Protocol("input beyond an unfinished login"));
                 break;
@@ -125,7 +125,7 @@ impl Machine {
         Ok(id)
     }
 
-    /// Gives a connection away, after [`Action::Handover`]; its id is dead.
+    /// Removes a connection after [`Action::Handover`]. Its ID becomes invalid.
     pub fn extract(&mut self, id: ConnId) -> Option<Transfer> {
         let conn = self.conns.get(id)?;
         if conn.phase != Phase::Login || !conn.login.as_ref().is_some_and(|l| l.leaves()) {
@@ -139,14 +139,14 @@ impl Machine {
         Some(Transfer { bytes, responses_sent, deadline: conn.login_by })
     }
 
-    /// The peer of a connection is known now, or gone.
+    /// Stops counting a connection as unauthenticated, because it has logged in or ended.
     pub(crate) fn no_stranger(&mut self, id: ConnId) {
         if let Some(place) = self.conns.get_mut(id).and_then(|c| c.stranger.take()) {
             self.strangers.remove(place);
         }
     }
 
-    /// The socket failed; [`Action::Close`] follows.
+    /// Reports that the socket has failed. [`Action::Close`] follows.
     pub fn conn_failed(&mut self, cx: &mut Cx<'_>, id: ConnId) {
         self.end_conn(cx, id, Ending::Lost);
     }
@@ -157,8 +157,8 @@ impl Machine {
         self.end_conn(cx, id, Ending::Protocol("dropped by management"));
     }
 
-    /// Replies that are ready, up to about `max_segments` pieces (give 128 or more) and `max_bytes`. None while a send
-    /// is out or nothing is ready.
+    /// Takes the replies that are ready, up to about `max_segments` segments (pass 128 or more) and `max_bytes`. Returns `None`
+    /// if a send is in flight or nothing is ready.
     pub fn take_tx(
         &mut self,
         cx: &mut Cx<'_>,
@@ -187,7 +187,7 @@ impl Machine {
         Some(batch)
     }
 
-    /// Takes back what [`Machine::take_tx`] gave, with its first `n` bytes sent. The rest is what is given first next
+    /// Returns a batch from [`Machine::take_tx`] after its first `n` bytes were sent. The remainder is handed out first next
     /// time.
     pub fn tx_done(&mut self, cx: &mut Cx<'_>, id: ConnId, batch: TxBatch, n: usize) {
         let Some(conn) = self.conns.get_mut(id) else { return };
@@ -203,7 +203,7 @@ impl Machine {
             conn.tx.since = Some(cx.now);
         }
         if conn.unacked.is_empty() {
-            // The usual case: nothing is kept at recovery level 0.
+            // The usual case: nothing is retained at recovery level 0.
         } else {
             self.bound_unacked(id);
         }
@@ -223,7 +223,7 @@ impl Machine {
         self.resume(id);
     }
 
-    /// Queues a PDU that takes a StatSN.
+    /// Queues a PDU that consumes a StatSN.
     pub(crate) fn reply(&mut self, id: ConnId, pdu: &Response, payload: Payload) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let mut bhs: Bhs = [0; 48];
@@ -234,7 +234,7 @@ impl Machine {
         self.announce(id);
     }
 
-    /// Queues a PDU that carries the next StatSN and does not take it.
+    /// Queues a PDU that carries the next StatSN without consuming it.
     pub(crate) fn tell(&mut self, id: ConnId, pdu: &Response, payload: Payload) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let mut bhs: Bhs = [0; 48];
@@ -279,12 +279,12 @@ impl Machine {
         }
     }
 
-    /// What the engine does next.
+    /// Returns the next action for the engine.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
-    /// A normal session in its full feature phase, or on its way down.
+    /// Looks up a normal session that is in its full feature phase or shutting down.
     pub fn session(&self, id: SessionId) -> Option<&SessionInfo> {
         self.sessions.get(id).filter(|s| s.announced).map(|s| &s.info)
     }
@@ -294,7 +294,7 @@ impl Machine {
         self.sessions.iter().filter(|s| s.announced).map(|s| &s.info)
     }
 
-    /// Bytes that the machine holds for its peers: receive buffers, gathered write data, queued and kept replies.
+    /// The bytes held on behalf of peers: receive buffers, buffered write data, and queued and retained replies.
     pub fn held_bytes(&self) -> usize {
         let conns: usize = self.conns.iter().map(Conn::held_bytes).sum();
         let tasks: usize = self.tasks.iter().map(|t| t.write.held_bytes()).sum();
@@ -302,12 +302,12 @@ impl Machine {
         conns + tasks + sessions
     }
 
-    /// When [`Machine::tick`] is to be called at the latest.
+    /// The latest time at which [`Machine::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
         self.timers.peek().map_or(Mono::NEVER, |Reverse((at, _))| *at)
     }
 
-    /// Does what is due.
+    /// Handles all expired timers.
     pub fn tick(&mut self, cx: &mut Cx<'_>) {
         while let Some(&Reverse((at, timer))) = self.timers.peek() {
             if at > cx.now {
@@ -338,7 +338,7 @@ impl Machine {
         self.timers.push(Reverse((at, timer)));
     }
 
-    /// Makes sure that a timer comes no later than the connection's next deadline.
+    /// Ensures that a timer fires no later than the connection's next deadline.
     pub(crate) fn arm_conn(&mut self, id: ConnId) {
         let due = self.conn_deadline(id);
         if let Some(conn) = self.conns.get_mut(id)

@@ -1,7 +1,7 @@
-//! A session goes to another thread's machine, and its initiator notices nothing.
+//! Moves a session to another thread's state machine, without its initiator noticing.
 //!
-//! Only numbers move. So it is one of a single connection at recovery level 0, at a moment when it has no command, nothing to send, and
-//! no receive out. The engine brings that moment about by not receiving.
+//! Only the session's numbers move. It must therefore have a single connection at recovery level 0, and at the time of the move
+//! no command, nothing to send and no receive in flight. The engine reaches that state by pausing receives.
 
 use std::sync::Arc;
 
@@ -15,18 +15,18 @@ use crate::session::{Kind, Session, State};
 use crate::task::TaskState;
 use crate::tx::Format;
 
-/// Whether the session of a connection can move.
+/// Whether a session can move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leaving {
-    /// At this moment.
+    /// The session can move now.
     Now,
-    /// Once what is under way has ended, for which nothing has to be received.
+    /// The session can move once its work in flight has ended, which needs no further input.
     Soon,
-    /// Not without more from its initiator, or not at all.
+    /// The session needs more input from its initiator first, or cannot move at all.
     No,
 }
 
-/// A session between two machines.
+/// A session in transit between two state machines.
 #[derive(Debug)]
 pub struct Moved {
     info: SessionInfo,
@@ -40,26 +40,26 @@ pub struct Moved {
     stat_sn: Serial,
     acked: Serial,
     ping_tag: u32,
-    /// The beginning of a PDU.
+    /// The received start of an incomplete PDU.
     unread: Vec<u8>,
 }
 
 impl Moved {
-    /// Which one it is.
+    /// The session's identity and parameters.
     pub fn info(&self) -> &SessionInfo {
         &self.info
     }
 }
 
 impl Machine {
-    /// The connection of a session of the kind that moves.
+    /// The session's only connection, if the session is of a kind that can move.
     pub fn movable(&self, id: SessionId) -> Option<ConnId> {
         let s = self.sessions.get(id).filter(|s| s.kind == Kind::Normal && s.recovery_level() == 0)?;
         let [conn] = s.conns[..] else { return None };
         Some(conn)
     }
 
-    /// See [`Leaving`]. For an engine that has taken all actions.
+    /// Whether the session can move ([`Leaving`]). The engine must have drained all actions first.
     pub fn leaving(&self, id: SessionId) -> Leaving {
         let conn = self.movable(id).and_then(|conn| self.conns.get(conn));
         let (Some(s), Some(conn)) = (self.sessions.get(id), conn) else { return Leaving::No };
@@ -78,8 +78,8 @@ impl Machine {
         }
     }
 
-    /// Gives a session away that can go [`Leaving::Now`]; its id and that of its connection are dead. It stays registered: the engine
-    /// tells the directory where it is.
+    /// Removes a session that is ready to move ([`Leaving::Now`]). Its ID and its connection's ID become invalid. It stays
+    /// registered, and the engine must update its location in the directory.
     pub fn move_out(&mut self, id: SessionId) -> Option<Moved> {
         let conn = self.movable(id).filter(|_| self.leaving(id) == Leaving::Now)?;
         let (s, conn) = (self.sessions.remove(id)?, self.conns.remove(conn)?);
@@ -100,7 +100,8 @@ impl Machine {
         })
     }
 
-    /// Takes it, whatever this machine's limits are: it was counted where it logged in. No [`crate::Action::SessionUp`] follows.
+    /// Adopts a moved session. This state machine's limits do not apply, because the session was counted where it logged in. No
+    /// [`crate::Action::SessionUp`] follows.
     pub fn move_in(&mut self, cx: &mut Cx<'_>, moved: Moved) -> (SessionId, ConnId) {
         let Moved { mut info, target, exp_cmd_sn, queue_max, peer, unread, .. } = moved;
         let Moved { cid, format, max_recv_segment, stat_sn, acked, ping_tag, .. } = moved;

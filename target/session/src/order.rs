@@ -1,8 +1,8 @@
-//! Task attributes (SAM-5 8.4), among the commands of one session for one unit. An ORDERED command waits for those before it, a HEAD OF
-//! QUEUE command for none, and those that come later wait for both kinds.
+//! Task attributes (SAM-5 8.4), applied among one session's commands for one LUN. An ORDERED command waits for all earlier
+//! commands, and a HEAD OF QUEUE command waits for none. Later commands wait for both kinds.
 //!
-//! A dormant command is not asked for its data, so it takes no room that an earlier one needs. It is enabled by a timer that is due at
-//! once: by then a function that aborts several commands has reached all of them.
+//! A dormant command's data is not requested, so it takes no buffer space that an earlier command needs. It is enabled by a timer
+//! that expires immediately, so that a function that aborts several commands reaches all of them first.
 
 use std::collections::VecDeque;
 
@@ -14,24 +14,24 @@ use crate::api::{Cx, SessionId, TaskId};
 use crate::machine::{Machine, Timer};
 use crate::task::{Task, TaskState};
 
-/// That of one session.
+/// The ordering state of one session.
 #[derive(Default)]
 pub(crate) struct Order {
-    /// Commands that later ones wait for.
+    /// The number of commands that later ones must wait for.
     barring: u32,
-    /// The oldest first.
+    /// The dormant commands, oldest first.
     dormant: VecDeque<TaskId>,
     has_timer: bool,
 }
 
 impl Order {
-    /// Whether SIMPLE commands begin as they come.
+    /// Whether SIMPLE commands start on arrival.
     #[inline]
     pub fn is_free(&self) -> bool {
         self.barring == 0
     }
 
-    /// A command whose CmdSN is due; whether it begins at once.
+    /// Adds a command whose CmdSN is due. Returns whether it starts immediately.
     #[inline]
     pub fn enter(&mut self, task: &mut Task) -> bool {
         task.bars = matches!(task.command.attribute, Attribute::Ordered | Attribute::HeadOfQueue);
@@ -44,7 +44,7 @@ impl Order {
         false
     }
 
-    /// A command is gone; whether any are dormant.
+    /// Removes a command that has ended. Returns whether any commands are dormant.
     #[inline]
     pub fn leave(&mut self, task: &Task) -> bool {
         self.barring -= u32::from(task.bars);
@@ -77,7 +77,7 @@ impl Machine {
         }
     }
 
-    /// Enables the dormant commands that wait for nothing any more.
+    /// Enables the dormant commands that have nothing left to wait for.
     pub(crate) fn order_due(&mut self, cx: &mut Cx<'_>, session: SessionId) {
         let Some(s) = self.sessions.get_mut(session) else { return };
         s.order.has_timer = false;
@@ -110,12 +110,12 @@ fn reports_aborted_task_set(sense: &[u8]) -> bool {
     key & 0xf == UNIT_ATTENTION && matches!(code, [0x29, 2 | 3] | [0x2f, 0])
 }
 
-/// The units that have commands, and whether later ones wait for one of these.
+/// The LUNs that have commands, and for each whether later commands must wait.
 #[derive(Default)]
 struct Ahead(SmallVec<[(u64, bool); 8]>);
 
 impl Ahead {
-    /// Whether it has to wait for those that were added before.
+    /// Adds a task. Returns whether it must wait for the tasks added before it.
     fn add(&mut self, task: &Task) -> bool {
         let Some((_, barred)) = self.0.iter_mut().find(|(lun, _)| iscsi::lun::same(*lun, task.lun)) else {
             self.0.push((task.lun, task.bars));

@@ -1,8 +1,8 @@
-//! Room for the data of writes.
+//! Buffer space for write data.
 //!
-//! A command's R2Ts go out when there is room for all of its data: one that got a part would hold it and wait for the rest,
-//! as others would. A session has a limit of its own, and the thread has one for all. Where sessions wait for the thread's
-//! room, who holds the least of it is served first.
+//! A command's R2Ts are sent only when there is space for all of its data. With partial grants, commands would each hold some
+//! space and wait for more. Each session has its own limit, and the thread has one for all sessions. If sessions wait for the
+//! thread's space, the one that holds the least is served first.
 //!
 //! ```text
 //!   room for it, nobody waits ──▶ promised ──data, R2Ts──▶ executing ──end──▶ given back ──▶ to who waits
@@ -18,14 +18,14 @@ use crate::machine::{Machine, Timer};
 use crate::session::{Session, State};
 use crate::task::TaskState;
 
-/// A session that holds what others wait for is ended when nothing has moved for so long.
+/// A session that holds buffers which others wait for is closed after this long without progress.
 const STALE: Duration = Duration::from_secs(5);
-/// Between two looks for such sessions.
+/// The interval between checks for such sessions.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What all sessions of a thread have of its room.
+/// The thread's write buffer space, shared by all of its sessions.
 pub(crate) struct Room {
-    /// Bytes that are promised to commands.
+    /// Bytes reserved for commands.
     taken: usize,
     /// Sessions with commands that wait.
     waiting: Vec<SessionId>,
@@ -40,13 +40,13 @@ impl Default for Room {
 }
 
 impl Room {
-    /// Whether a command of `len` bytes, for which its session has room, has that of the thread at once.
+    /// Whether a command of `len` bytes that is within its session's limit can get the thread's space immediately.
     #[inline]
     pub fn is_free(&self, len: usize, config: &MachineConfig) -> bool {
         self.waiting.is_empty() && self.fits(len, config)
     }
 
-    /// Whether somebody waits.
+    /// Whether any session is waiting.
     #[inline]
     pub fn is_wanted(&self) -> bool {
         !self.waiting.is_empty()
@@ -56,14 +56,14 @@ impl Room {
         self.taken == 0 || self.taken + len <= config.write_bytes_max
     }
 
-    /// Promises `len` bytes to a command of `session`.
+    /// Reserves `len` bytes for a command of `session`.
     #[inline]
     pub fn promise(&mut self, session: &mut Session, len: usize) {
         session.room += len;
         self.taken += len;
     }
 
-    /// Takes them back.
+    /// Releases `len` reserved bytes.
     #[inline]
     pub fn give_back(&mut self, session: &mut Session, len: usize) {
         session.room -= len;
@@ -71,17 +71,17 @@ impl Room {
     }
 }
 
-/// What became of a session's next command.
+/// The result of trying to reserve space for a session's next command.
 enum Next {
     Promised(TaskId),
-    /// Others have to give room back.
+    /// Other sessions must release space first.
     Waits,
-    /// There is none, or its own session has to give room back.
+    /// No command is waiting, or the session itself must release space first.
     None,
 }
 
 impl Machine {
-    /// A session has commands that wait for room.
+    /// Queues a session whose commands wait for buffer space, and grants what is available.
     pub(crate) fn want_room(&mut self, cx: &mut Cx<'_>, session: SessionId) {
         if !self.room.waiting.contains(&session) {
             self.room.waiting.push(session);
@@ -143,7 +143,7 @@ impl Machine {
         }
     }
 
-    /// Looks for sessions that keep room from others.
+    /// Closes stalled sessions that hold buffer space while others wait.
     pub(crate) fn room_due(&mut self, cx: &mut Cx<'_>) {
         self.room.look_at = Mono::NEVER;
         self.give_room(cx);
@@ -153,8 +153,8 @@ impl Machine {
         }
     }
 
-    /// The thread lacks so many bytes of buffers: sessions that hold some, and where nothing has moved for a while, are ended,
-    /// the stalest first.
+    /// Frees `bytes` of the thread's buffers by closing sessions that hold buffers without making progress, longest stalled
+    /// first.
     pub fn relieve(&mut self, cx: &mut Cx<'_>, bytes: usize) {
         let mut freed = 0;
         while freed < bytes
@@ -172,7 +172,7 @@ impl Machine {
         stuck.map(|(_, id, held)| (id, held))
     }
 
-    /// Since when a session does not send what was asked for, or does not take what it asked for.
+    /// If a session is not sending requested data or not reading its replies, returns since when, and the bytes that it holds.
     fn stuck(&self, s: &Session) -> Option<(Mono, SessionId, usize)> {
         let tasks = s.tasks.values().filter_map(|t| self.tasks.get(*t));
         let silent = tasks.filter(|t| t.state == TaskState::Gathering && t.write.waits_for_data());
@@ -181,7 +181,7 @@ impl Machine {
             held += task.room;
             since = Some(since.map_or(task.since, |since: Mono| since.min(task.since)));
         }
-        // One command's data come while others wait for their turn.
+        // Data for any command counts as progress, because the other commands wait their turn.
         let mut since = since.map(|since| since.max(s.data_at));
         for conn in s.conns.iter().filter_map(|c| self.conns.get(*c)) {
             if let Some(unread) = conn.tx.since {

@@ -1,12 +1,12 @@
-//! The receive path: bytes into PDUs (RFC 7143 11.2).
+//! The receive path, which parses bytes into PDUs (RFC 7143 11.2).
 //!
 //! ```text
 //!   Header ──BHS, AHS, digest──▶ Data ──all of the segment──▶ Trailer ──padding, digest──▶ on_pdu, Header
 //!     └──────────no data segment───────────────────────────────────────────────────────────▲
 //! ```
 //!
-//! The data segment of a large write goes straight into the command's memory; the staging buffer then only takes what follows
-//! it.
+//! The data segment of a large write is received directly into the command's memory. The staging buffer then takes only what
+//! follows it.
 
 use iscsi::digest::Crc32c;
 use iscsi::pdu::{BHS_LEN, Bhs, DIGEST_LEN, Frame, Request};
@@ -16,7 +16,7 @@ use crate::api::{ConnId, Cx, RxBatch, TaskId};
 use crate::conn::Phase;
 use crate::machine::{Ending, Machine};
 
-/// What is left of a data segment for it to be received in place.
+/// The minimum remaining size of a data segment for it to be received in place.
 pub(crate) const DIRECT_MIN: u32 = 16 * 1024;
 
 /// Where a data segment goes.
@@ -26,7 +26,7 @@ pub(crate) enum Sink {
     Gather,
     /// Into a command's write data.
     Task { task: TaskId, at: u32 },
-    /// Nowhere.
+    /// The data is discarded.
     #[default]
     Discard,
 }
@@ -39,28 +39,28 @@ enum Stage {
     Trailer,
 }
 
-/// See the module.
+/// The receive state of one connection.
 #[derive(Default)]
 pub(crate) struct Rx {
     pub staging: Staging,
     pub out: bool,
-    /// A command's memory is out, from this offset on.
+    /// The command whose memory is lent to a receive, and the offset at which it starts.
     direct: Option<(TaskId, u32)>,
     stage: Stage,
     bhs: Bhs48,
     ahs: Vec<u8>,
     pub request: Option<Request>,
     pub sink: Sink,
-    /// The command whose PDU this is.
+    /// The command whose PDU is being received.
     pub arriving: Option<TaskId>,
     left: u32,
     crc: Crc32c,
     gathered: Vec<u8>,
-    /// LUN fields and blocks of the writes of this receive that the short way has left to tasks.
+    /// The LUN fields and blocks of the writes in this receive that the fast path has left to tasks.
     pub unbegun: Vec<(u64, std::ops::Range<u64>)>,
-    /// Nobody reads until a resume; the engine was told so.
+    /// The engine was told to stop reading until a resume.
     pub paused: bool,
-    /// Input is not to be looked at: the login waits for something.
+    /// Input must not be processed, because the login is waiting for something.
     pub hold: bool,
 }
 
@@ -92,12 +92,12 @@ impl Rx {
         self.staging.held_bytes() + self.gathered.capacity() + self.ahs.capacity()
     }
 
-    /// Everything received that was not looked at.
+    /// All received bytes that have not been processed.
     pub fn unread(&self) -> Vec<u8> {
         self.staging.bytes().to_vec()
     }
 
-    /// The memory of the current data segment's command, where it is worth it.
+    /// The command, offset and length for receiving the current data segment in place, if that is worthwhile.
     fn direct_at(&self) -> Option<(TaskId, u32, u32)> {
         match (self.stage, self.sink) {
             (Stage::Data, Sink::Task { task, at }) if self.left >= DIRECT_MIN => Some((task, at, self.left)),
@@ -111,8 +111,8 @@ impl Rx {
 }
 
 impl Machine {
-    /// Where the next bytes go. None while a receive is out, while the connection must not be read
-    /// ([`crate::Action::Resume`] follows), or where it is over.
+    /// Provides the buffers for the next receive. Returns `None` if a receive is in flight, if the connection must not be read
+    /// for now ([`crate::Action::Resume`] follows), or if it has ended.
     pub fn take_rx(&mut self, cx: &mut Cx<'_>, id: ConnId) -> Option<RxBatch> {
         let limit = self.config.connection_tx_bytes_max;
         let conn = self.conns.get_mut(id)?;
@@ -139,13 +139,13 @@ impl Machine {
         Some(RxBatch { direct, staging })
     }
 
-    /// Takes back what [`Machine::take_rx`] gave, with `n` bytes in it; 0 is the end of the stream.
+    /// Returns a batch from [`Machine::take_rx`] with `n` received bytes, and processes them. 0 means the end of the stream.
     pub fn rx_done(&mut self, cx: &mut Cx<'_>, id: ConnId, batch: RxBatch, n: usize) {
         self.rx_put(cx, id, batch, n);
         self.pump(cx, id);
     }
 
-    /// The same without a look at the bytes: [`Machine::pump_at_once`] or [`Machine::pump`] has to follow.
+    /// Like `rx_done`, without processing the bytes. [`Machine::pump_at_once`] or [`Machine::pump`] must follow.
     pub fn rx_put(&mut self, cx: &mut Cx<'_>, id: ConnId, batch: RxBatch, n: usize) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let mut staged = n;
@@ -174,12 +174,12 @@ impl Machine {
         conn.pings = 0;
     }
 
-    /// Looks at everything that was received.
+    /// Processes all received bytes.
     pub fn pump(&mut self, cx: &mut Cx<'_>, id: ConnId) {
         while self.step(cx, id) {}
     }
 
-    /// Looks at the next part of a PDU; false where that is not there, or not to be looked at.
+    /// Processes the next part of a PDU. Returns false if it has not arrived, or must not be processed yet.
     #[inline]
     pub(crate) fn step(&mut self, cx: &mut Cx<'_>, id: ConnId) -> bool {
         let Some(conn) = self.conns.get_mut(id) else { return false };
@@ -209,7 +209,7 @@ impl Machine {
         rx.staging.consume(frame.header_len() + digest);
         conn.pdus_in += 1;
         if !intact {
-            // The length cannot be trusted either: there is no next PDU to go on with (RFC 7143 7.8).
+            // The length cannot be trusted either, so the next PDU cannot be found (RFC 7143 7.8).
             self.count_digest_error(id);
             self.end_conn(cx, id, Ending::Protocol("header digest error"));
             return false;
@@ -289,7 +289,7 @@ impl Machine {
         true
     }
 
-    /// A whole PDU is here; `intact`: its data digest is right.
+    /// Handles a complete PDU. `intact` says whether its data digest is correct.
     fn on_pdu(&mut self, cx: &mut Cx<'_>, id: ConnId, intact: bool) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let data = std::mem::take(&mut conn.rx.gathered);
@@ -305,7 +305,7 @@ impl Machine {
         }
     }
 
-    /// Lets the engine read a connection again that it was kept from.
+    /// Lets the engine read a paused connection again.
     pub(crate) fn resume(&mut self, id: ConnId) {
         let limit = self.config.connection_tx_bytes_max / 2;
         if let Some(conn) = self.conns.get_mut(id)

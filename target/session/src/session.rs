@@ -1,11 +1,11 @@
 //! A session: its command window, its tasks by tag, its connections and its counters.
 //!
-//! RFC 7143 8.3 (target side): a session is made by the final Login Response of its leading connection (Q2 LOGGED_IN),
-//! may outlive its last connection at recovery level 2 (Q3 FAILED, until `retain_until`), and goes down when it is
-//! closed, reinstated or times out: its tasks are aborted, and it is gone when the last of them is.
+//! RFC 7143 8.3 (target side): the final Login Response of the leading connection creates a session (Q2 LOGGED_IN). At recovery
+//! level 2, it may outlive its last connection (Q3 FAILED, until `retain_until`). It goes down when it is closed, is reinstated
+//! or times out. Its tasks are then aborted, and it is freed when the last of them has ended.
 //!
-//! The window (RFC 7143 4.2.2.1): `MaxCmdSN = ExpCmdSN - 1 + (queue - commands in flight)`, so that commands in flight are
-//! bounded and MaxCmdSN never goes back: a command that arrives moves ExpCmdSN and the count alike.
+//! The command window (RFC 7143 4.2.2.1) is `MaxCmdSN = ExpCmdSN - 1 + (queue - commands in flight)`. This bounds the commands in
+//! flight. MaxCmdSN never decreases, because an arriving command increments both ExpCmdSN and the count.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -20,8 +20,8 @@ use crate::api::{ConnId, SessionId, SessionInfo, TargetLogin, TaskId, TmfId};
 use crate::order::Order;
 use crate::tx::Out;
 
-/// A multiplicative hash, for keys that cannot be made to collide by the thousand: tags of one peer, of which there are few at a time,
-/// and numbers that no peer chooses.
+/// A multiplicative hash, for keys that cannot be made to collide in large numbers: one peer's tags, of which few exist at a
+/// time, and numbers that no peer chooses.
 #[derive(Default)]
 pub struct TagHasher(u64);
 
@@ -46,7 +46,7 @@ impl Hasher for TagHasher {
     }
 }
 
-/// A table by such keys.
+/// A hash map for such keys.
 pub type IdMap<K, V> = HashMap<K, V, BuildHasherDefault<TagHasher>>;
 
 /// Whether a session is for commands or for discovery.
@@ -62,30 +62,30 @@ pub(crate) enum State {
     LoggedIn,
     /// No connection is left; tasks may be reassigned (recovery level 2).
     Failed,
-    /// Its tasks and connections are going.
+    /// The session's tasks and connections are being shut down.
     Ending,
 }
 
-/// What waits for its CmdSN.
+/// An item that waits for its CmdSN.
 pub(crate) enum Held {
     Task(TaskId),
     Pdu(ConnId, Request, Vec<u8>),
-    /// It was aborted; only its number counts.
+    /// The item was aborted, and only its number remains to be consumed.
     Gone,
 }
 
-/// What becomes of a PDU by its CmdSN.
+/// How a PDU is handled, according to its CmdSN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admit {
-    /// It is due.
+    /// The PDU is due.
     Due,
-    /// Others come first.
+    /// Earlier PDUs must arrive first.
     Hold,
-    /// Outside the window, or a duplicate: RFC 7143 4.2.2.1 wants silence.
+    /// Outside the window, or a duplicate. RFC 7143 4.2.2.1 requires ignoring it silently.
     Ignore,
 }
 
-/// See the module.
+/// The state of one session.
 pub(crate) struct Session {
     pub id: SessionId,
     pub kind: Kind,
@@ -97,35 +97,35 @@ pub(crate) struct Session {
     pub queue_max: u32,
     /// Non-immediate commands in flight.
     pub active: u32,
-    /// Immediate ones.
+    /// Immediate commands in flight.
     pub immediate: u32,
     pub tasks: IdMap<u32, TaskId>,
     pub held: Vec<(Serial, Held)>,
     pub held_bytes: usize,
     pub order: Order,
-    /// Task management for a task set, until the commands before it are here.
+    /// Task set management functions that wait for the commands before them to arrive.
     pub barriers: Vec<(ConnId, TmfRequest)>,
     pub write_bytes: usize,
-    /// What its commands were promised of the thread's room.
+    /// The thread's buffer space that is reserved for this session's commands.
     pub room: usize,
-    /// When data of a write came last.
+    /// When write data last arrived.
     pub data_at: Mono,
-    /// Commands whose R2Ts wait for room.
+    /// Commands whose R2Ts wait for buffer space.
     pub waiting: VecDeque<TaskId>,
-    /// Task management and other aborts under way.
+    /// Task management functions and other aborts in progress.
     pub jobs: Vec<TmfId>,
-    /// Logins that wait until this session is gone.
+    /// Logins that wait for this session to end.
     pub successors: SmallVec<[ConnId; 1]>,
     /// Responses of lost connections, for a reassignment (recovery level 2).
     pub orphans: Vec<Out>,
     pub announced: bool,
     pub logged_out: bool,
-    /// Logins that are about to bring a connection.
+    /// The number of logins that are about to add a connection.
     pub expects: u32,
     pub close_by: Mono,
     pub retain_until: Mono,
     pub timer_at: Mono,
-    /// When data that was asked for is looked after next (recovery level above 0).
+    /// When to next check for missing requested data (recovery levels above 0).
     pub recover_at: Mono,
 }
 
@@ -181,7 +181,7 @@ impl Session {
         self.exp_cmd_sn.plus(self.queue_max.saturating_sub(self.active)).minus(1)
     }
 
-    /// Looks at a CmdSN; changes nothing.
+    /// Classifies a CmdSN, without changing any state.
     #[inline]
     pub fn admit(&self, cmd_sn: Serial, immediate: bool) -> Admit {
         if immediate {
@@ -196,7 +196,7 @@ impl Session {
         if self.held.iter().any(|(sn, _)| *sn == cmd_sn) { Admit::Ignore } else { Admit::Hold }
     }
 
-    /// What is held for the number that is due now; it is counted as received.
+    /// Takes the held item whose CmdSN is due, and counts that number as received.
     pub fn next_held(&mut self) -> Option<Held> {
         let at = self.held.iter().position(|(sn, _)| *sn == self.exp_cmd_sn)?;
         self.exp_cmd_sn = self.exp_cmd_sn.next();
@@ -207,7 +207,7 @@ impl Session {
         Some(held)
     }
 
-    /// Bytes that it holds for its peer, beside those of its tasks and connections.
+    /// The bytes held on behalf of the peer, excluding those of the session's tasks and connections.
     pub fn held_bytes(&self) -> usize {
         self.held_bytes + self.orphans.iter().map(|o| o.payload.len()).sum::<usize>()
     }

@@ -1,5 +1,5 @@
-//! A table whose ids carry a generation: an id of something that is gone finds nothing, also after its slot was used
-//! again. Slots are reused, so a table that reached its working size allocates no more.
+//! A table with generational IDs. The ID of a removed entry finds nothing, even after its slot is reused. Because slots are
+//! reused, a table that has reached its working size stops allocating.
 
 use std::marker::PhantomData;
 
@@ -14,7 +14,7 @@ struct Entry<T> {
     value: Option<T>,
 }
 
-/// See the module.
+/// A table of `T`, indexed by generational IDs of type `I`.
 pub(crate) struct Slots<I, T> {
     entries: Vec<Entry<T>>,
     free: Vec<u32>,
@@ -30,7 +30,7 @@ impl<I: SlotId, T> Slots<I, T> {
         self.entries.len() - self.free.len()
     }
 
-    /// Puts in what `make` makes of the new id.
+    /// Inserts the value that `make` builds from the new ID.
     pub fn insert_with(&mut self, make: impl FnOnce(I) -> T) -> I {
         if let Some(index) = self.free.pop() {
             let entry = &mut self.entries[index as usize];

@@ -1,7 +1,7 @@
-//! Connections of strangers: peers that have not finished their login, or are there for a discovery alone.
+//! Unauthenticated connections: those that have not finished their login, or belong to a discovery session.
 //!
-//! They share a budget by where they come from. Whoever comes when it is used up gets a place of the address that has the most,
-//! so that one host, however many connections it opens, keeps no other one out.
+//! They share a budget, accounted by source address. When it is exhausted, a new connection evicts one from the address that has
+//! the most. One host therefore cannot lock out others, however many connections it opens.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,10 +11,11 @@ use base::Mono;
 
 use crate::ConnId;
 
-/// After this time a stranger's place goes to one who is no better off, too. A login takes milliseconds.
+/// After this time, an unauthenticated connection can also be evicted for an origin that has just as many. A login takes
+/// milliseconds.
 const STALE: Duration = Duration::from_secs(2);
 
-/// Where a peer comes from: its IPv4 address, or the network of its IPv6 address, of which a host has as many as it likes.
+/// A peer's origin: its IPv4 address, or the network of its IPv6 address, because a host can have any number of those.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Origin(u128);
 
@@ -27,10 +28,10 @@ impl Origin {
     }
 }
 
-/// The place of a stranger: its origin, and its number in the order of arrival.
+/// Identifies an unauthenticated connection by its origin and arrival number.
 pub(crate) type Place = (Origin, u64);
 
-/// See the module.
+/// The unauthenticated connections, by origin.
 #[derive(Default)]
 pub(crate) struct Strangers {
     by_origin: BTreeMap<Origin, BTreeMap<u64, (ConnId, Mono)>>,
@@ -58,10 +59,10 @@ impl Strangers {
         }
     }
 
-    /// Whose place somebody from `origin` gets.
+    /// The connection to evict for a new one from `origin`, if any.
     pub fn gives_way(&self, origin: Origin, now: Mono) -> Option<ConnId> {
         let own = self.by_origin.get(&origin).map_or(0, BTreeMap::len);
-        // Of several with as many the one whose oldest has been there the longest.
+        // Among origins with equally many, pick the one with the oldest connection.
         let most = self
             .by_origin
             .values()

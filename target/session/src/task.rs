@@ -1,4 +1,4 @@
-//! A SCSI command in its life.
+//! The life cycle of a SCSI command.
 //!
 //! ```text
 //!   Arriving ──whole PDU──▶ Held (CmdSN not yet due) ──due──▶ Gathering ──all data──▶ Executing ──task_done──▶ (free)
@@ -6,7 +6,7 @@
 //!      aborted in any of these: (free) at once                               └─aborted─▶ Aborting ──gone──▶ (free)
 //! ```
 //!
-//! Task attributes may keep it Dormant before it is Gathering ([`crate::order`]).
+//! Task attributes may keep a command Dormant before it is Gathering ([`crate::order`]).
 
 use iscsi::pdu::Tag;
 use iscsi::serial::Serial;
@@ -16,53 +16,53 @@ use crate::write::WriteData;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TaskState {
-    /// Its PDU is still coming; it is in no table but its own.
+    /// The command's PDU is still arriving. The task is only in the task table.
     Arriving,
-    /// Complete or not, but its CmdSN is not due.
+    /// The CmdSN is not due yet, whether or not the data is complete.
     Held,
-    /// Complete or not, but it waits for other commands.
+    /// Waiting for other commands, whether or not the data is complete.
     Dormant,
-    /// Data is still coming.
+    /// Data is still arriving.
     Gathering,
-    /// With the engine.
+    /// Running in the engine.
     Executing,
-    /// With the engine, to be stopped.
+    /// Running in the engine, which was asked to abort it.
     Aborting,
-    /// Over, but its connection is lost; its reply waits for a reassignment (recovery level 2).
+    /// Finished, but the connection is lost, so the reply waits for a reassignment (recovery level 2).
     Replied,
 }
 
-/// See the module.
+/// The state of one SCSI command.
 pub(crate) struct Task {
     pub id: TaskId,
     pub session: SessionId,
-    /// The connection of its allegiance.
+    /// The connection that the task is allegiant to.
     pub conn: ConnId,
     pub itt: Tag,
     pub lun: u64,
     pub cmd_sn: Serial,
     pub immediate: bool,
     pub state: TaskState,
-    /// Another nexus aborts it: its initiator waits for a status.
+    /// Another nexus is aborting the task, so its initiator still expects a status.
     pub owes_status: bool,
-    /// Later commands wait for it.
+    /// Whether later commands wait for this one.
     pub bars: bool,
     pub command: scsi::Command,
     pub write: WriteData,
-    /// It waits in the session's queue for room.
+    /// Whether the task is in the session's queue for buffer space.
     pub waits_for_room: bool,
-    /// What it takes of the session's budget.
+    /// The bytes that the task takes from the session's budget.
     pub budget: usize,
-    /// What it was promised of the thread's room.
+    /// The bytes of the thread's buffer space reserved for the task.
     pub room: usize,
-    /// When its data were asked for, or announced.
+    /// When the task's data was requested or announced.
     pub since: base::Mono,
-    /// What the initiator takes.
+    /// The number of bytes that the initiator accepts.
     pub expected_in: u32,
-    /// What the initiator sends.
+    /// The number of bytes that the initiator sends.
     pub expected_out: u32,
-    /// In [`TaskState::Replied`].
+    /// The reply, in [`TaskState::Replied`].
     pub reply: Option<Box<scsi::Reply>>,
-    /// When its data moved last.
+    /// When the task's data last made progress.
     pub last_data: base::Mono,
 }

@@ -1,8 +1,7 @@
-//! Text requests in the full feature phase (RFC 7143 11.10, 11.11, appendix C): SendTargets, and what may be declared
-//! again.
+//! Text requests in the full feature phase (RFC 7143 11.10, 11.11, appendix C): SendTargets, and the keys that may be redeclared.
 //!
-//! A request may be spread over PDUs (C bit), and so may the answer; both go on under a target transfer tag, of which a
-//! connection has one at a time. A request without a tag begins anew and forgets what was.
+//! A request may span several PDUs (C bit), and so may the response. Both continue under a target transfer tag, and a connection
+//! has only one such exchange at a time. A request without a tag starts a new exchange and discards the old one.
 
 use base::text::same_name;
 use iscsi::address::{Host, TargetAddress};
@@ -18,7 +17,7 @@ use crate::machine::Machine;
 use crate::session::Kind;
 use crate::tx::Payload;
 
-/// A text exchange under way.
+/// A text exchange in progress.
 pub(crate) struct TextExchange {
     itt: Tag,
     ttt: Tag,
@@ -27,7 +26,7 @@ pub(crate) struct TextExchange {
 }
 
 impl Machine {
-    /// A Text Request whose turn has come.
+    /// Handles a Text Request whose CmdSN is due.
     pub(crate) fn text_request(&mut self, cx: &mut Cx<'_>, id: ConnId, pdu: &TextRequest, data: &[u8]) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         if pdu.ttt.is_reserved() {
@@ -76,7 +75,7 @@ impl Machine {
         }
     }
 
-    /// Sends the next piece of the answer; an empty one where the request is not complete.
+    /// Sends the next piece of the answer, or an empty response if the request is incomplete.
     fn text_response(&mut self, id: ConnId, pdu: &TextRequest) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let max = conn.format.max_segment;
@@ -92,7 +91,7 @@ impl Machine {
         if over {
             conn.text = None;
         } else if !continues {
-            // The initiator may have more to ask in the same exchange.
+            // The initiator may send further requests in the same exchange.
             exchange.answer = None;
         }
         let data = if data.is_empty() { Payload::None } else { Payload::Bytes(data) };
@@ -126,7 +125,7 @@ impl Machine {
         Ok(out)
     }
 
-    /// RFC 7143 appendix C: everything is for discovery sessions; a normal session hears about its own target.
+    /// RFC 7143 appendix C: `All` is only for discovery sessions. A normal session gets only its own target.
     fn send_targets(&self, cx: &Cx<'_>, id: ConnId, what: &str, out: &mut TextWriter) {
         let Some(conn) = self.conns.get(id) else { return };
         let Some(s) = conn.session.and_then(|s| self.sessions.get(s)) else { return };
@@ -140,7 +139,7 @@ impl Machine {
             (Kind::Discovery, name) => Some(name.to_owned()),
             (Kind::Normal, "") => Some(own.to_owned()),
             (Kind::Normal, name) if same_name(name, own) => Some(own.to_owned()),
-            // Another target is none of this session's business: there are no records of it.
+            // A normal session gets no records of other targets.
             (Kind::Normal, _) => return,
         };
         let who = Who {

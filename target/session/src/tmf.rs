@@ -1,9 +1,12 @@
-//! Task management (RFC 7143 4.2.3, 11.5) and everything else that waits until tasks are gone.
+//! Task management (RFC 7143 4.2.3, 11.5), and everything else that waits for tasks to end.
 //!
-//! A [`TmfJob`] is something that goes on when the last of its tasks is gone and, where the engine has a part in it, when
-//! the engine has said so. Tasks that their own initiator aborts send no response; those that another one aborts end with TASK ABORTED,
-//! or every reset of a shared unit would stall all others until their commands time out. Data-Out of an aborted task is dropped as it comes;
-//! the response does not wait for it, since common initiators stop sending it once they have asked for the abort.
+//! A [`TmfJob`] completes when its last task has ended and, if the engine is involved, the engine has replied.
+//!
+//! Tasks aborted by their own initiator send no response. Tasks aborted by another initiator end with TASK ABORTED. Otherwise
+//! every reset of a shared LUN would stall all other initiators until their commands time out.
+//!
+//! Data-Out for an aborted task is dropped on arrival. The response does not wait for that data, because common initiators stop
+//! sending it once they have requested the abort.
 
 use base::limits::IMMEDIATE_COMMANDS_PER_SESSION_MAX;
 use iscsi::lun;
@@ -17,31 +20,31 @@ use crate::session::{Held, State};
 use crate::task::TaskState;
 use crate::tx::Payload;
 
-/// What goes on when the tasks are gone.
+/// What to complete once the tasks have ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum TmfKind {
     /// A task management function of this initiator.
     Function { conn: ConnId, itt: Tag, cold: bool },
     /// An abort that the engine asked for.
     Outside { token: u64 },
-    /// A logout; of the session without `closes`.
+    /// A logout of the connection `closes`, or of the session if that is `None`.
     Logout { conn: ConnId, itt: Tag, closes: Option<ConnId> },
     /// A login that replaces a connection.
     Login { conn: ConnId, session: SessionId },
 }
 
-/// See the module.
+/// An operation that waits for aborted tasks to end.
 pub(crate) struct TmfJob {
     pub session: SessionId,
     pub kind: TmfKind,
     waiting: Vec<TaskId>,
-    /// The engine has not answered yet.
+    /// Whether the engine's reply is still outstanding.
     engine: bool,
     response: pdu::TmfResponse,
 }
 
 impl Machine {
-    /// A Task Management Function Request whose turn has come.
+    /// Handles a Task Management Function Request whose CmdSN is due.
     pub(crate) fn task_management(&mut self, cx: &mut Cx<'_>, id: ConnId, pdu: TmfRequest) {
         use pdu::TmfFunction as F;
         let Some(conn) = self.conns.get(id) else { return };
@@ -59,8 +62,8 @@ impl Machine {
             | F::LogicalUnitReset
             | F::TargetWarmReset
             | F::TargetColdReset => {
-                // Commands that were sent before and are still on their way (on other connections) are among the
-                // victims: the function takes its place in the order of CmdSN (RFC 7143 4.2.3.3).
+                // Earlier commands that are still in transit on other connections must be aborted too, so the function waits for
+                // its position in CmdSN order (RFC 7143 4.2.3.3).
                 if pdu.immediate && s.exp_cmd_sn.precedes(pdu.cmd_sn) && s.conns.len() > 1 {
                     s.barriers.push((id, pdu));
                 } else {
@@ -77,7 +80,7 @@ impl Machine {
         }
     }
 
-    /// Runs the functions whose turn has come.
+    /// Runs the waiting functions whose CmdSN is now due.
     pub(crate) fn pass_barriers(&mut self, cx: &mut Cx<'_>, session: SessionId) {
         loop {
             let Some(s) = self.sessions.get_mut(session) else { return };
@@ -100,7 +103,7 @@ impl Machine {
         let sn = pdu.ref_cmd_sn;
         let to_come = sn.within(s.exp_cmd_sn, s.max_cmd_sn()) && sn.precedes(pdu.cmd_sn);
         if found.is_none() && to_come {
-            // The command is lost or late: its number counts as received, and when it comes it is a duplicate.
+            // The command is lost or late. Count its number as received, so that it is ignored as a duplicate if it arrives.
             self.consume(cx, session, sn, false, Held::Gone);
             self.answer_function(id, pdu.itt, pdu::TmfResponse::Complete);
         } else {
@@ -127,7 +130,7 @@ impl Machine {
         self.actions.push_back(Action::Manage { tmf, session, lun, function });
     }
 
-    /// Aborts `victims` and goes on when they are gone, and the engine has answered if it is `asked`.
+    /// Aborts `victims`. The job completes when they have ended and, if `asked` is set, the engine has replied.
     pub(crate) fn start_job(
         &mut self,
         cx: &mut Cx<'_>,
@@ -140,7 +143,7 @@ impl Machine {
         let job =
             self.jobs.insert_with(|_| TmfJob { session, kind, waiting: Vec::new(), engine: asked, response });
         let mut waiting = victims;
-        // The job is in no list of the session yet, so that it is not finished before it is complete.
+        // The job is not in the session's list yet, so it cannot complete before it is fully set up.
         waiting.retain(|task| !self.abort_task(cx, *task));
         if let Some(s) = self.sessions.get_mut(session) {
             s.jobs.push(job);
@@ -152,7 +155,7 @@ impl Machine {
         job
     }
 
-    /// A task is gone.
+    /// Updates the session's jobs after a task has ended.
     pub(crate) fn task_gone(&mut self, cx: &mut Cx<'_>, session: SessionId, task: TaskId) {
         let jobs = self.sessions.get(session).map(|s| s.jobs.clone()).unwrap_or_default();
         for job in jobs {
@@ -200,7 +203,7 @@ impl Machine {
         }
     }
 
-    /// A task management function ended.
+    /// Reports that the engine has finished a task management function.
     pub fn tmf_done(&mut self, cx: &mut Cx<'_>, id: TmfId, response: TmfResponse) {
         let Some(job) = self.jobs.get_mut(id).filter(|j| j.engine) else { return };
         job.engine = false;
@@ -213,9 +216,9 @@ impl Machine {
         self.check_job(cx, id);
     }
 
-    /// Aborts the tasks of a session on `lun` (all units without), but `except`, for another nexus' task management
-    /// function or reservation command. [`Action::TasksAborted`] follows when they are gone, also where there were
-    /// none. Returns how many there are.
+    /// Aborts a session's tasks on `lun` (or on all LUNs if `None`), other than `except`, for another nexus's task management
+    /// function or reservation command. [`Action::TasksAborted`] follows when they have ended, even if there were none. Returns
+    /// their number.
     pub fn abort_tasks(
         &mut self,
         cx: &mut Cx<'_>,
@@ -231,7 +234,7 @@ impl Machine {
         let victims =
             self.tasks_of(session, |t| lun.is_none_or(|l| lun::same(l, t.lun)) && Some(t.id) != except);
         let n = victims.len();
-        // With FastAbort the event stands for their answers.
+        // With FastAbort, the asynchronous event replaces their responses.
         let is_told = reporting == TaskReporting::FastAbort && lun.is_some();
         for &victim in victims.iter().filter(|_| !is_told) {
             if let Some(task) = self.tasks.get_mut(victim).filter(|t| t.state != TaskState::Aborting) {

@@ -1,13 +1,13 @@
-//! What a connection sends: a queue of PDUs that are made into bytes only when the engine asks for a batch.
+//! The send path: a queue of PDUs that are serialized only when the engine asks for a batch.
 //!
 //! ```text
 //!   push ──▶ queue ──gather──▶ batch (with the engine) ──done(all)──▶ gone, or kept until acknowledged (level > 0)
 //!                                └──done(part)──▶ rest ──gather──▶ the same batch without what was sent
 //! ```
 //!
-//! A read's reply is one entry, however many Data-In PDUs it becomes; it may be spread over several batches. Its buffers
-//! move into the batch and, where they are needed again, back. StatSN is given when an entry is queued (the queue is
-//! in order), ExpCmdSN and MaxCmdSN when its header is written.
+//! A read's reply is one entry, however many Data-In PDUs it becomes, and may span several batches. Its buffers move into the
+//! batch, and move back if they are needed again. StatSN is assigned when an entry is queued, because the queue is ordered.
+//! ExpCmdSN and MaxCmdSN are assigned when its header is written.
 
 use std::collections::VecDeque;
 
@@ -27,9 +27,9 @@ pub(crate) enum Payload {
     None,
     Bytes(Vec<u8>),
     Bufs(Bufs),
-    /// This one and the next only where nothing is kept, and without a data digest.
+    /// This many zero bytes. This variant and the next are used only if responses are not retained and there is no data digest.
     Zeroes(u32),
-    /// So many bytes. The loan goes into the batch, and all of its PDUs with it.
+    /// Lent pages and their length. The loan and all of its PDUs go into one batch.
     Lent(Option<Loan>, u32),
 }
 
@@ -44,15 +44,15 @@ impl Payload {
     }
 }
 
-/// How a reply becomes Data-In PDUs.
+/// How a reply is split into Data-In PDUs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
     pub itt: Tag,
     pub total: u32,
     pub max_burst: u32,
-    /// Where the next PDU begins.
+    /// The offset at which the next PDU begins.
     pub at: u32,
-    /// Where the last one ends.
+    /// The offset at which the last PDU ends.
     pub end: u32,
     pub data_sn: u32,
     /// Status in the last PDU.
@@ -73,9 +73,9 @@ pub(crate) struct Out {
     pub shape: Shape,
     pub payload: Payload,
     pub stat_sn: Serial,
-    /// Keep it until StatSN is acknowledged, or the command's status is.
+    /// Retain the entry until its StatSN, or the command's status, is acknowledged.
     pub keep: bool,
-    /// Without digests whatever was negotiated (Login Responses).
+    /// Send without digests, whatever was negotiated (Login Responses).
     pub plain: bool,
 }
 
@@ -84,7 +84,7 @@ impl Out {
         Out { shape: Shape::Whole(bhs), payload, stat_sn, keep: false, plain: false }
     }
 
-    /// The command that this answers: of Data-In and SCSI Responses.
+    /// The tag of the command that a Data-In or SCSI Response answers.
     pub fn itt(&self) -> Option<Tag> {
         match &self.shape {
             Shape::Data(plan) => Some(plan.itt),
@@ -103,12 +103,12 @@ impl Out {
     }
 }
 
-/// How a connection's PDUs look.
+/// The PDU format of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Format {
     pub header_digest: bool,
     pub data_digest: bool,
-    /// Data segment that the initiator takes.
+    /// The largest data segment that the initiator accepts.
     pub max_segment: u32,
     pub max_burst: u32,
 }
@@ -117,25 +117,25 @@ pub(crate) struct Format {
 #[derive(Clone, Copy, Debug)]
 struct Lent {
     batch: u32,
-    /// Which of `kept`; the queue's front without.
+    /// The owner's index in `kept`, or `None` for the front of the queue.
     owner: Option<u32>,
     slot: u32,
 }
 
-/// See the module.
+/// The send queue of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Tx {
     queue: VecDeque<Out>,
     queued_bytes: usize,
     rest: Option<TxBatch>,
     out: bool,
-    /// Since when something waits without any progress.
+    /// Since when data has been waiting without any progress.
     pub since: Option<Mono>,
     lent: Vec<Lent>,
     kept: Vec<Out>,
-    /// PDUs made.
+    /// The number of PDUs serialized.
     pub pdus: u64,
-    /// Bytes of Data-In made.
+    /// The bytes of Data-In serialized.
     pub data_bytes: u64,
 }
 
@@ -146,14 +146,14 @@ impl Tx {
         self.queue.push_back(out);
     }
 
-    /// Forgets everything that is in no batch yet (of a connection that is given up: PDUs are never cut).
+    /// Discards everything that is not in a batch yet, for a connection that is being dropped. A PDU is never truncated.
     pub fn clear_unsent(&mut self) {
         self.queue.clear();
         self.queued_bytes = 0;
         self.lent.retain(|l| l.owner.is_some());
     }
 
-    /// Takes everything that is in no batch yet; entries whose data is partly in one are lost.
+    /// Takes everything that is not in a batch yet. An entry whose data is partly in a batch is lost.
     pub fn take_queue(&mut self) -> Vec<Out> {
         let partly = self.lent.iter().any(|l| l.owner.is_none());
         let queue = std::mem::take(&mut self.queue);
@@ -169,17 +169,17 @@ impl Tx {
         self.queue.back().is_some_and(|last| matches!(last.payload, Payload::Lent(..)))
     }
 
-    /// Everything is sent.
+    /// Whether everything has been sent.
     pub fn idle(&self) -> bool {
         self.queue.is_empty() && self.rest.is_none() && !self.out
     }
 
-    /// A batch could be made.
+    /// Whether a batch can be built now.
     pub fn ready(&self) -> bool {
         !self.out && (self.rest.is_some() || !self.queue.is_empty())
     }
 
-    /// The next batch, made in `spare`.
+    /// Builds the next batch in `spare`.
     pub fn gather(
         &mut self,
         spare: impl FnOnce() -> TxBatch,
@@ -198,7 +198,7 @@ impl Tx {
             return None;
         }
         let mut batch = spare();
-        // Entries are large: they are written where they are.
+        // Entries are large, so serialize them in place.
         let mut queue = std::mem::take(&mut self.queue);
         while let Some(entry) = queue.front_mut().filter(|_| !batch.is_full(limits)) {
             let before = entry.cost();
@@ -218,7 +218,7 @@ impl Tx {
         Some(batch)
     }
 
-    /// Writes what fits of an entry; true when that was all of it.
+    /// Serializes as much of an entry as fits. Returns true if that was all of it.
     fn write_entry(
         &mut self,
         batch: &mut TxBatch,
@@ -285,8 +285,8 @@ impl Tx {
         over
     }
 
-    /// Takes a batch back with its first `n` bytes sent. Gives the empty batch on for reuse when all of it was;
-    /// `keep` gets what is to be kept until it is acknowledged.
+    /// Takes a batch back after its first `n` bytes were sent. If all of it was sent, returns the empty batch for reuse, and
+    /// passes the entries that must be retained until acknowledged to `keep`.
     pub fn done(&mut self, mut batch: TxBatch, n: usize, keep: impl FnMut(Out)) -> Option<TxBatch> {
         self.out = false;
         if n < batch.total {
@@ -312,18 +312,19 @@ impl Tx {
     }
 }
 
-/// The length of the Data-In that begins at `at`: not beyond the initiator's MaxRecvDataSegmentLength nor a burst.
+/// The length of the Data-In that begins at `at`. It neither exceeds the initiator's MaxRecvDataSegmentLength nor crosses a burst
+/// boundary.
 pub(crate) fn segment_len(at: u32, end: u32, format: Format) -> u32 {
     (end - at).min(format.max_segment).min(format.max_burst - at % format.max_burst)
 }
 
-/// Data-In PDUs of a whole transfer.
+/// The number of Data-In PDUs in a whole transfer.
 pub(crate) fn segments_of(total: u32, format: Format) -> u32 {
     let per_burst = format.max_burst.div_ceil(format.max_segment);
     total / format.max_burst * per_burst + (total % format.max_burst).div_ceil(format.max_segment)
 }
 
-/// Where the Data-In with number `data_sn` begins.
+/// The offset at which the Data-In with number `data_sn` begins.
 pub(crate) fn segment_start(data_sn: u32, format: Format) -> u64 {
     let per_burst = format.max_burst.div_ceil(format.max_segment);
     u64::from(data_sn / per_burst) * u64::from(format.max_burst)
@@ -351,11 +352,11 @@ fn put_data_in(batch: &mut TxBatch, plan: &Plan, len: u32, numbers: TargetNumber
     batch.put_header(&bhs, digest);
 }
 
-/// A place in a reply's buffers.
+/// A position in a reply's buffers.
 struct Cursor {
     slot: usize,
     offset: usize,
-    /// Where the buffer of `slot` is, once it is in the batch.
+    /// The index of the buffer of `slot` in the batch, once it has moved there.
     batch: Option<usize>,
 }
 
@@ -371,7 +372,7 @@ impl Cursor {
         Cursor { slot, offset, batch: None }
     }
 
-    /// Puts the next `len` bytes into the batch; buffers move there.
+    /// Appends the next `len` bytes to the batch, moving their buffers into it.
     fn put(&mut self, batch: &mut TxBatch, bufs: &mut Bufs, len: usize, digest: bool, lent: &mut Vec<Lent>) {
         let (mut left, mut crc) = (len, Crc32c::new());
         while left > 0 && self.slot < bufs.len() {

@@ -1,32 +1,32 @@
-//! The data of one write command as it arrives: immediate data, unsolicited Data-Out, and the sequences that R2Ts ask
-//! for (RFC 7143 11.7, 11.8). Data is always in order here (DataPDUInOrder and DataSequenceInOrder are negotiated to
-//! Yes), so `received` is all there is to say about what came.
+//! Collects the data of one write command: immediate data, unsolicited Data-Out, and the sequences that R2Ts request (RFC 7143
+//! 11.7, 11.8). Data always arrives in order (DataPDUInOrder and DataSequenceInOrder are negotiated to Yes), so `received` fully
+//! describes what has arrived.
 //!
 //! ```text
 //!   Flowing ──data lost, recovery level > 0──▶ Again ──every open sequence over──▶ Flowing, R2Ts from `received`
 //!      └─────data lost at level 0, or wrong───▶ Failed(fault) ──every open sequence over──▶ CHECK CONDITION
 //! ```
 //!
-//! Memory is taken chunk by chunk as data arrives, never by what a header promises.
+//! Memory is allocated chunk by chunk as data arrives, never according to the length in a header.
 
 use block::{Buf, Bufs, Pool};
 use iscsi::pdu::{DataOut, Tag};
 use iscsi::serial::Serial;
 use smallvec::SmallVec;
 
-/// The first chunk holds no more than unsolicited data can be, so that commands that wait for room hold little.
+/// The first chunk is no larger than the maximum unsolicited data, so commands that wait for buffer space hold little memory.
 const FIRST_CHUNK: u32 = 256 * 1024;
-/// Every later chunk; the greatest buffer that a pool keeps.
+/// The size of every later chunk, which is the largest buffer that a pool retains.
 const CHUNK: u32 = 1024 * 1024;
 
-/// Why the data of a command cannot be had (RFC 7143 11.4.7.2 gives the sense codes).
+/// Why a command's data transfer failed (RFC 7143 11.4.7.2 gives the sense codes).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// Unsolicited data where none was agreed.
+    /// Unsolicited data that was not negotiated.
     UnexpectedUnsolicited,
-    /// Not the bytes that were agreed.
+    /// A different amount of data than agreed.
     WrongAmount,
-    /// Lost or damaged on the way.
+    /// Data was lost or corrupted in transit.
     Lost,
     /// More than a command may carry.
     TooLong,
@@ -51,18 +51,18 @@ struct Sequence {
     data_sn: Serial,
 }
 
-/// What becomes of a Data-Out's data.
+/// How a Data-Out's data is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Take {
-    /// It belongs at this offset.
+    /// Store the data at this offset.
     Store(u32),
-    /// It is thrown away, but its end counts.
+    /// Discard the data, but process the end of the PDU.
     Discard,
-    /// It belongs to nothing that is open.
+    /// The PDU belongs to no open sequence.
     Stray,
 }
 
-/// What to ask for.
+/// The data that an R2T requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ask {
     pub r2t_sn: u32,
@@ -70,7 +70,7 @@ pub(crate) struct Ask {
     pub len: u32,
 }
 
-/// See the module.
+/// The received data and open sequences of one write command.
 #[derive(Debug)]
 pub(crate) struct WriteData {
     len: u32,
@@ -92,7 +92,7 @@ impl Default for WriteData {
 }
 
 impl WriteData {
-    /// `len` bytes, of which up to `unsolicited_end` may come unasked, by Data-Out if `open`.
+    /// Expects `len` bytes. Up to `unsolicited_end` of them may arrive unsolicited, including in Data-Out PDUs if `open` is set.
     pub fn new(len: u32, unsolicited_end: u32, open: bool) -> Self {
         let sequence = Sequence {
             ttt: Tag::RESERVED,
@@ -118,27 +118,27 @@ impl WriteData {
         self.len
     }
 
-    /// Memory that was taken.
+    /// The bytes allocated.
     pub fn held_bytes(&self) -> usize {
         self.chunks.iter().map(Buf::capacity).sum()
     }
 
-    /// What it may hold at most before anything was asked for.
+    /// The maximum number of bytes held before any R2T is sent.
     pub fn unasked(&self) -> u32 {
         self.unsolicited.map_or(self.received, |s| s.end)
     }
 
-    /// R2Ts sent.
+    /// The number of R2Ts sent.
     pub fn r2ts(&self) -> u32 {
         self.r2t_sn
     }
 
-    /// Whether R2Ts are out that nobody answers.
+    /// Whether any R2T is still unanswered.
     pub fn waits_for_answer(&self) -> bool {
         !self.asked.is_empty()
     }
 
-    /// Whether the initiator has data to send, by its own announcement or since it was asked.
+    /// Whether the initiator still owes data, either announced as unsolicited or requested by an R2T.
     pub fn waits_for_data(&self) -> bool {
         self.unsolicited.is_some() || !self.asked.is_empty()
     }
@@ -149,17 +149,17 @@ impl WriteData {
         }
     }
 
-    /// Nothing went wrong so far.
+    /// Whether no error has occurred.
     pub fn healthy(&self) -> bool {
         self.flow == Flow::Flowing
     }
 
-    /// All is here.
+    /// Whether all data has arrived.
     pub fn complete(&self) -> bool {
         self.flow == Flow::Flowing && self.unsolicited.is_none() && self.received == self.len
     }
 
-    /// It failed, and the initiator sends no more of it.
+    /// The fault, once the transfer has failed and the initiator has stopped sending.
     pub fn failed(&self) -> Option<Fault> {
         match self.flow {
             Flow::Failed(fault) if self.unsolicited.is_none() && self.asked.is_empty() => Some(fault),
@@ -167,7 +167,7 @@ impl WriteData {
         }
     }
 
-    /// The immediate data of the command arrived.
+    /// Records the arrival of the command's immediate data.
     pub fn immediate(&mut self, len: u32) {
         self.received = len;
         self.next = len;
@@ -181,7 +181,8 @@ impl WriteData {
         }
     }
 
-    /// Decides about a Data-Out from its header. `recovers`: the recovery level allows asking again for what was lost.
+    /// Decides from its header how to handle a Data-Out. `recovers` says whether the recovery level allows requesting lost data
+    /// again.
     pub fn begin(&mut self, pdu: &DataOut, recovers: bool) -> Take {
         let (received, flow) = (self.received, self.flow);
         let Some(sequence) = self.find(pdu.ttt) else {
@@ -211,14 +212,14 @@ impl WriteData {
         Take::Store(received)
     }
 
-    /// Data did not arrive as it was sent.
+    /// Records that data was lost or corrupted.
     pub fn lost(&mut self, recovers: bool) {
         if self.flow == Flow::Flowing {
             self.flow = if recovers { Flow::Again } else { Flow::Failed(Fault::Lost) };
         }
     }
 
-    /// The end of a Data-Out that [`WriteData::begin`] looked at; `stored`: its data is in place.
+    /// Handles the end of a Data-Out that [`WriteData::begin`] classified. `stored` says whether its data was stored.
     pub fn end(&mut self, pdu: &DataOut, stored: bool) {
         if stored && self.flow == Flow::Flowing {
             self.received += pdu.data_len;
@@ -236,7 +237,7 @@ impl WriteData {
         self.settle();
     }
 
-    /// Gives up waiting for what was announced or asked for, to ask again or to fail at last.
+    /// Stops waiting for announced or requested data, in order to request it again or finally fail.
     pub fn stop_waiting(&mut self) {
         self.lost(true);
         self.unsolicited = None;
@@ -251,7 +252,7 @@ impl WriteData {
         }
     }
 
-    /// The next R2T, if one may go out now. `tag` makes its target transfer tag from its number.
+    /// The next R2T, if one may be sent now. `tag` derives its target transfer tag from its number.
     pub fn ask(
         &mut self,
         max_burst: u32,
@@ -280,7 +281,7 @@ impl WriteData {
         Some((ttt, ask))
     }
 
-    /// R2Ts that are out.
+    /// The outstanding R2Ts.
     pub fn outstanding(&self) -> impl Iterator<Item = (Tag, Ask)> + '_ {
         self.asked.iter().map(|s| (s.ttt, Ask { r2t_sn: s.r2t_sn, offset: s.start, len: s.end - s.start }))
     }
@@ -311,7 +312,7 @@ impl WriteData {
         (&mut self.chunks[index], start)
     }
 
-    /// Puts `bytes` at `at`. What would go past the end is left out; headers were checked before.
+    /// Stores `bytes` at offset `at`. Bytes past the end are dropped; the headers have already been checked.
     pub fn store(&mut self, pool: &Pool, mut at: u32, mut bytes: &[u8]) {
         while !bytes.is_empty() && at < self.len {
             let (chunk, start) = self.chunk(pool, at);
@@ -326,7 +327,7 @@ impl WriteData {
         }
     }
 
-    /// Lends the memory from `at` on, up to `len` bytes of one chunk, to receive into.
+    /// Lends up to `len` bytes of one chunk, starting at `at`, as a receive buffer.
     pub fn lend(&mut self, pool: &Pool, at: u32, len: u32) -> Option<Buf> {
         if at >= self.len {
             return None;
@@ -342,7 +343,7 @@ impl WriteData {
         Some(buf)
     }
 
-    /// Takes back what was lent for `at`.
+    /// Takes back the buffer that was lent for `at`.
     pub fn give_back(&mut self, at: u32, mut buf: Buf) {
         let (index, start, end) = self.chunk_of(at);
         if let Some(slot) = self.chunks.get_mut(index) {
