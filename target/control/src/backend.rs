@@ -137,9 +137,9 @@ pub struct LunSpec {
     pub bsopts: Option<String>,
     /// The logical block size in bytes, a power of two.
     pub block_size: u32,
-    /// T10 vendor identification designator (at most 36 bytes).
+    /// T10 vendor identification designator (at most `scsi::IDENTITY_MAX` bytes).
     pub scsi_id: String,
-    /// Unit serial number (at most 36 bytes).
+    /// Unit serial number (at most `scsi::IDENTITY_MAX` bytes).
     pub scsi_sn: String,
     /// The source of the NAA designator: a digest of `scsi_id`. It is globally unique by default. Two LUNs have the same value if
     /// the administrator gave them the same scsi_id (or, without one, the same scsi_sn).

@@ -172,7 +172,7 @@ pub struct LuChange {
     pub place: Option<u16>,
 }
 
-/// Why a configuration or a change of it is refused.
+/// Why a configuration or a change to it is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// A text does not fit its field.

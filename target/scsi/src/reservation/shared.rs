@@ -108,7 +108,7 @@ impl LogicalUnit {
         self.take_reservations(&Arc::default());
     }
 
-    /// Whether both are one disk.
+    /// Whether both LUNs are the same disk.
     pub fn shares_reservations(&self, other: &LogicalUnit) -> bool {
         let theirs = Arc::clone(&other.lock().reservations);
         Arc::ptr_eq(&self.lock().reservations, &theirs)

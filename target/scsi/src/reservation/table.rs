@@ -166,7 +166,7 @@ pub fn conflicts(view: View, cdb: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    /// Prints the table as columns and checks the whole of it against the standards' rows.
+    /// Checks that the table is sorted, that every row is reachable, and that its columns are consistent.
     #[test]
     fn the_table_is_sorted_and_complete_where_it_branches() {
         for pair in RULES.windows(2) {
