@@ -1,4 +1,5 @@
-//! What the commands ask the node daemon. It tells the path of a socket, and answers once all is cleared up, with remarks in words.
+//! The requests that the commands send to the node daemon. The daemon reports the path of a data socket, and replies with its
+//! warnings after it has cleaned up.
 //!
 //! ```text
 //!   BACKUP                                       RESTORE
@@ -7,7 +8,7 @@
 //!   ◀─ GO: the snapshot is taken                 ─▶ GO: its checksum was right
 //!   ◀─ the image; its last piece only if all of it is right
 //! ```
-//! Who fails closes the socket.
+//! Either side signals a failure by closing the socket.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,16 +16,16 @@ use std::str::FromStr;
 use clvm_engine::copy::Mounted;
 use serde::{Deserialize, Serialize};
 
-/// An [`Out`].
+/// Backs up a volume. The request body is an [`Out`].
 pub const BACKUP: &str = "volumes.backup";
-/// An [`In`].
+/// Restores a volume. The request body is an [`In`].
 pub const RESTORE: &str = "volumes.restore";
 
 pub(crate) const GO: u8 = b'.';
-/// Bytes that are read and written at a time.
+/// The size of each read and write.
 pub(crate) const PIECE_BYTES: usize = 1 << 20;
 
-/// A logical volume.
+/// The name of a logical volume and of its VG.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Name {
     pub(crate) group: String,
@@ -40,7 +41,7 @@ impl Name {
 impl FromStr for Name {
     type Err = String;
 
-    /// `VG/LV`, `/dev/VG/LV` or `/dev/mapper/VG-LV`.
+    /// Parses `VG/LV`, `/dev/VG/LV` or `/dev/mapper/VG-LV`.
     fn from_str(text: &str) -> Result<Name, String> {
         let plain = match text.strip_prefix("/dev/mapper/") {
             Some(mapped) => {
@@ -66,7 +67,7 @@ impl fmt::Display for Name {
     }
 }
 
-/// A volume is to be copied out.
+/// A request to back up a volume.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Out {
     pub(crate) name: Name,
@@ -74,7 +75,7 @@ pub struct Out {
     pub(crate) mounted: Mounted,
 }
 
-/// Only the moment itself is missing.
+/// The daemon's message that it is ready to take the snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Prepared {
     pub uuid: String,
@@ -82,16 +83,16 @@ pub(crate) struct Prepared {
     pub has_room: bool,
 }
 
-/// A volume is to be written.
+/// A request to restore a volume.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct In {
     pub(crate) name: Name,
     pub(crate) bytes: u64,
-    /// The volume is made first.
+    /// Create the volume first.
     pub(crate) create: bool,
-    /// It is read back, and has to have this checksum.
+    /// Read the volume back and compare it with this checksum.
     pub(crate) verify: Option<String>,
-    /// Only whether it would be refused; there is no socket.
+    /// Only check whether the request would be refused. No socket is opened.
     pub(crate) is_trial: bool,
 }
 

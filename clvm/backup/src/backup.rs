@@ -52,23 +52,23 @@ pub struct Backup {
     description: Option<PathBuf>,
 }
 
-/// A backup that is made.
+/// The result of a completed backup.
 #[derive(Debug, Serialize)]
 pub struct Made {
-    /// What it is.
+    /// The description of the image.
     #[serde(flatten)]
     pub description: Description,
-    /// Where.
+    /// The path of the image.
     pub file: String,
-    /// Of whole pieces.
+    /// The total size of the pieces that contained only zeroes.
     pub zero_bytes: u64,
-    /// How long it took.
+    /// The duration of the backup.
     pub seconds: f64,
-    /// How long writers had to wait, at most.
+    /// An upper bound on how long the freeze blocked writers.
     pub frozen_seconds: Option<f64>,
-    /// It was read back.
+    /// Whether the image was read back and verified.
     pub verified: bool,
-    /// What is not as it was before.
+    /// Warnings about anything that could not be returned to its previous state.
     pub remarks: Vec<String>,
 }
 
@@ -78,10 +78,10 @@ impl Backup {
         self.to.as_os_str() == "-"
     }
 
-    /// Does it; a `quiet` one shows no progress.
+    /// Runs the backup. `quiet` suppresses the progress display.
     ///
     /// # Errors
-    /// There is no new image.
+    /// The backup failed, and no new image exists.
     pub fn run(&self, root: &Root, quiet: bool) -> Result<Made> {
         let began = Instant::now();
         let (name, system) = source::find(root, &self.from)?;
@@ -100,7 +100,7 @@ impl Backup {
         };
         let mut image =
             (!self.is_streamed()).then(|| Image::begin(&self.to)).transpose().with_context(writing)?;
-        // Not through a buffer that looks for the ends of lines.
+        // Bypass the line buffering of `Stdout`.
         let mut out = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
         let mut write = |piece: &[u8]| {
             image
@@ -130,7 +130,7 @@ impl Backup {
         Names { image, description: self.description.as_deref(), force: self.force }
     }
 
-    /// Refuses now what would fail hours later.
+    /// Checks the output paths up front, so that the backup does not fail hours later.
     fn check_places(&self, system: Option<&FileSystem>) -> Result<()> {
         self.names().check()?;
         for path in self.description.iter().chain((!self.is_streamed()).then_some(&self.to)) {
@@ -195,7 +195,7 @@ impl Backup {
         })
     }
 
-    /// All three files are on the medium before one has its name, and the image is the last.
+    /// Syncs the image, the checksum and the description before any of them gets its final name. The image is renamed last.
     fn keep(&self, mut image: Image, about: &Description, quiet: bool) -> Result<()> {
         image.sync()?;
         if self.verify {
@@ -216,7 +216,7 @@ impl Backup {
         }
         all.extend([description, (image, self.to.clone())]);
         self.names().check()?;
-        // A new directory entry may need space too, and a rename over an old one does not.
+        // Link all files first: a new directory entry may need free space, but a rename over an existing one does not.
         for (file, path) in &mut all {
             file.link(path).with_context(|| path.display().to_string())?;
         }

@@ -1,4 +1,4 @@
-//! The two small files beside an image.
+//! The description file and the checksum file that accompany an image.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -6,26 +6,26 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use serde::{Deserialize, Serialize};
 
-/// Of the description. Fields may be added to it; another version is another kind of image.
+/// The description's format version. Fields may be added within a version. A different version means a different kind of image.
 pub const VERSION: u32 = 1;
 const BYTES_MAX: u64 = 64 << 10;
 
-/// What an image is: `FILE.json`.
+/// The description of an image, stored as `FILE.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Description {
-    /// Of this description.
+    /// The format version of this description.
     pub version: u32,
-    /// `VG/LV`
+    /// The name of the source volume, as `VG/LV`.
     pub volume: String,
-    /// The volume's.
+    /// The UUID of the source volume.
     pub uuid: String,
     /// The image's length.
     pub bytes: u64,
-    /// Its checksum.
+    /// The image's checksum.
     pub sha256: String,
-    /// Its moment, in seconds since 1970.
+    /// The time of the snapshot, in seconds since the Unix epoch.
     pub taken: u64,
-    /// The type of what was frozen. None: it is as after a power cut, if it was in use.
+    /// The type of the file system that was frozen. If `None`, the image of a volume in use is only crash-consistent.
     pub file_system: Option<String>,
 }
 
@@ -59,25 +59,25 @@ fn small(path: &Path) -> Result<Vec<u8>> {
     Ok(text)
 }
 
-/// Bytes of a checksum as digits.
+/// Formats a checksum as hexadecimal digits.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// A SHA-256, as [`hex`] writes it.
+/// Validates a SHA-256 checksum and normalizes it to the format of [`hex`].
 pub fn checksum(text: &str) -> Result<String, String> {
     let is_one = text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit());
     is_one.then(|| text.to_ascii_lowercase()).ok_or_else(|| "a SHA-256 is 64 hexadecimal digits".to_owned())
 }
 
-/// The file whose name is longer by `end`.
+/// Returns the path of `image` with the suffix `end` appended.
 pub fn beside(image: &Path, end: &str) -> PathBuf {
     let mut name = image.as_os_str().to_owned();
     name.push(end);
     name.into()
 }
 
-/// What `sha256sum NAME` prints.
+/// Returns the line that `sha256sum NAME` would print.
 pub fn sum_line(sha256: &str, name: &[u8]) -> Vec<u8> {
     let escape = |byte: &u8| match byte {
         b'\\' => b"\\\\".to_vec(),
@@ -97,12 +97,12 @@ fn parse_sum(text: &[u8]) -> Result<String> {
         .map_err(|e| anyhow!(e))
 }
 
-/// The checksum in such a file.
+/// Reads the checksum from a file in `sha256sum` format.
 pub fn read_sum(path: &Path) -> Result<String> {
     small(path).and_then(|text| parse_sum(&text)).with_context(|| path.display().to_string())
 }
 
-/// Any bytes as either file.
+/// Fuzzes the parsers of the description file and the checksum file.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(bytes: &[u8]) {
     if let Ok(description) = Description::parse(bytes) {

@@ -1,6 +1,7 @@
-//! A freeze that ends with whoever wants it, however that one ends: a process of its own has it.
+//! Freezes a file system from a helper process, so that the freeze ends however the requesting command exits.
 //!
-//! It says a line when the file system is frozen, thaws it when its input ends or [`FROZEN_MAX`] is over, and succeeds if the input came first.
+//! The helper prints a line once the file system is frozen. It thaws the file system when its standard input closes or after
+//! [`FROZEN_MAX`], and succeeds only if the input closed first.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -21,9 +22,9 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use crate::source::{FileSystem, GFS2, number};
 use crate::sys;
 
-/// What the binary calls [`main`] by.
+/// The command name under which the binary runs [`main`].
 pub const COMMAND: &str = "freeze-helper";
-/// The node daemon ends a GFS2's freeze after the same time, should this process be killed too.
+/// The longest freeze. The node daemon thaws a GFS2 file system after the same time, in case the helper is killed too.
 const FROZEN_MAX: Duration = Duration::from_secs(10);
 
 /// A file system that is frozen until this is dropped.
@@ -46,7 +47,7 @@ impl Frozen {
         Ok(frozen)
     }
 
-    /// Fails unless it was frozen until now.
+    /// Thaws the file system. Fails if it did not stay frozen until now.
     pub fn thaw(mut self) -> Result<()> {
         drop(self.0.stdin.take());
         let mut said = String::new();
@@ -63,12 +64,12 @@ impl Frozen {
 
 impl Drop for Frozen {
     fn drop(&mut self) {
-        // That closes its input first.
+        // `wait` closes the helper's standard input first.
         let _ = self.0.wait();
     }
 }
 
-/// Freezes or thaws; a thaw says whether it was frozen still.
+/// Freezes or thaws a file system. A thaw returns whether it was still frozen.
 type Switch = Box<dyn Fn(bool) -> Result<bool>>;
 
 fn switch(kind: &str, own: Number, at: &Path) -> Result<Switch> {
@@ -81,7 +82,7 @@ fn switch(kind: &str, own: Number, at: &Path) -> Result<Switch> {
         }));
     }
     let folder = File::open(at)?;
-    // The files of a btrfs have numbers of their own.
+    // Files on btrfs have their own device numbers.
     ensure!(
         number(folder.metadata()?.dev()) == own || kind == "btrfs",
         "another file system is mounted over it"
@@ -96,7 +97,7 @@ fn switch(kind: &str, own: Number, at: &Path) -> Result<Switch> {
 fn hold(arguments: &[OsString]) -> Result<()> {
     let [_, kind, major, minor, at] = arguments else { bail!("{COMMAND} is for `plinth backup` alone") };
     let (own, at) = ((major.to_string_lossy().parse()?, minor.to_string_lossy().parse()?), Path::new(at));
-    // Whoever ends a service sends these to all of its processes.
+    // Ignore these signals: stopping a service sends them to all of its processes.
     for signal in [SIGHUP, SIGINT, SIGTERM] {
         signal_hook::flag::register(signal, Arc::default())?;
     }
@@ -118,7 +119,7 @@ fn hold(arguments: &[OsString]) -> Result<()> {
     Ok(())
 }
 
-/// Runs that process; gives its exit code.
+/// Runs the helper process and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     hold(arguments).map_or_else(
         |e| {

@@ -1,4 +1,4 @@
-//! Sparse files that have no name until they are whole.
+//! Sparse files that get their name only when they are complete.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -16,25 +16,25 @@ use crate::description::{beside, hex};
 
 /// The smallest hole.
 const HOLE_BYTES: usize = 4096;
-/// What is written and not synced: the machine's other writers wait behind it, and a full disk may be told only then.
+/// The limit on unsynced data. It delays the host's other writers, and a full disk may be reported only by the sync.
 const UNSYNCED_BYTES_MAX: u64 = 256 << 20;
 
-/// The folder that a file is in.
+/// Returns the directory that contains a file.
 pub fn folder(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// See the module.
+/// A sparse file that is being written and does not have its final name yet.
 pub struct Image {
     pub file: File,
-    /// Where it grows under another name, since its file system has no files without one.
+    /// The file's temporary name. It has one from the start if the file system does not support `O_TMPFILE`.
     partial: Option<PathBuf>,
     pub bytes: u64,
     unsynced: u64,
 }
 
 impl Image {
-    /// An empty one that is to be at `path`. Only its owner may read it, as the volume.
+    /// Creates an empty file that will be named `path`. Like the volume, it is readable only by its owner.
     pub fn begin(path: &Path) -> io::Result<Image> {
         let mut options = File::options();
         options.read(true).write(true).mode(0o600);
@@ -56,7 +56,7 @@ impl Image {
         Ok(Image { file, partial, bytes: 0, unsynced: 0 })
     }
 
-    /// Adds bytes at its end.
+    /// Appends bytes, leaving holes for zeroes.
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let holes: Vec<bool> = bytes.chunks(HOLE_BYTES).map(is_zero).collect();
         let mut rest = bytes;
@@ -71,7 +71,7 @@ impl Image {
         if self.unsynced >= UNSYNCED_BYTES_MAX { self.sync() } else { Ok(()) }
     }
 
-    /// All of it is on the medium, and the next read goes there.
+    /// Syncs the file and drops it from the page cache, so that the next read comes from stable storage.
     pub fn sync(&mut self) -> io::Result<()> {
         self.unsynced = 0;
         self.file.set_len(self.bytes)?;
@@ -79,7 +79,7 @@ impl Image {
         Ok(rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed)?)
     }
 
-    /// Gives it a temporary name next to `path`, unless it has one.
+    /// Gives the file a temporary name next to `path`, unless it has one.
     pub fn link(&mut self, path: &Path) -> io::Result<()> {
         if self.partial.is_none() {
             let partial = beside(path, ".partial");
@@ -92,7 +92,7 @@ impl Image {
         Ok(())
     }
 
-    /// Gives it its name, in the place of what has that.
+    /// Renames the file to `path`, replacing any existing file.
     pub fn name(mut self, path: &Path) -> io::Result<()> {
         self.link(path)?;
         fs::rename(beside(path, ".partial"), path)?;
@@ -103,12 +103,12 @@ impl Image {
 
 impl Drop for Image {
     fn drop(&mut self) {
-        // The next run takes it over.
+        // If this fails, the next run reuses the file.
         let _ = self.partial.as_ref().map(fs::remove_file);
     }
 }
 
-/// Hands the first `bytes` of a file to `each`, piece by piece; gives their checksum.
+/// Passes the first `bytes` of a file to `each`, piece by piece, and returns their checksum.
 pub fn read(
     file: &File,
     bytes: u64,

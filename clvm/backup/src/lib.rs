@@ -1,4 +1,4 @@
-//! `plinth backup` and `plinth restore`, and the node daemon's end of both.
+//! `plinth backup` and `plinth restore`, and the node daemon's side of both.
 //!
 //! ```text
 //!   backup:  freeze ◀─ the command ◀─ a socket of their own ─ serve ◀─ clvm_engine::copy::Backup: a snapshot on all nodes
@@ -6,8 +6,8 @@
 //!   restore: image ─ checked ─▶ the command ─ socket ─▶ serve ─▶ clvm_engine::copy::Restore: the volume, for nobody else
 //! ```
 //!
-//! The daemon makes and undoes all that concerns volumes, and a process of its own freezes and thaws: each of them sees the command's end
-//! as that of a connection, so a command that is killed leaves nothing.
+//! The daemon makes and undoes all changes to volumes, and a helper process freezes and thaws the file system. Both see their
+//! connection close when the command exits, so a killed command leaves nothing behind.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod api;

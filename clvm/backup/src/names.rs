@@ -1,4 +1,4 @@
-//! What has the names of a backup's files before it does.
+//! Handling of existing files that have the names of a backup's output files.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -7,22 +7,22 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::description::{Description, beside, read_sum};
 
-/// The names that a backup is to have.
+/// The output paths of a backup.
 #[derive(Clone, Copy, Debug)]
 pub struct Names<'a> {
-    /// None: it goes to standard output.
+    /// The path of the image, or `None` for standard output.
     pub image: Option<&'a Path>,
-    /// Where that is not beside the image.
+    /// The path of the description, if it is not stored next to the image.
     pub description: Option<&'a Path>,
-    /// What has them may go.
+    /// Whether existing files may be replaced.
     pub force: bool,
 }
 
 impl Names<'_> {
-    /// To be asked before the copy, and again after it: that may take hours.
+    /// Checks that the paths may be written. Call this before the copy and again after it, because the copy may take hours.
     ///
     /// # Errors
-    /// Something would be replaced that is to stay. What an image that is gone has left beside it is not.
+    /// A file that must be kept would be replaced. The checksum and description left over from a deleted image may be replaced.
     pub fn check(&self) -> Result<()> {
         let check = |path: &Path, is_left: bool| {
             let (shown, there) = (path.display(), path.symlink_metadata().ok());
@@ -44,10 +44,10 @@ impl Names<'_> {
         if self.description.is_some() { Ok(()) } else { check(&about, is_description(&about)) }
     }
 
-    /// Removes the description of an earlier image where no new one takes its place: a restore would go by it.
+    /// Removes an earlier image's description if the new description goes elsewhere. A restore would otherwise use the old one.
     ///
     /// # Errors
-    /// It stays.
+    /// The file cannot be removed.
     pub fn remove_outdated(&self) -> Result<()> {
         let about = self.description.and(self.image).map(|image| beside(image, ".json"));
         let Some(about) = about.filter(|about| is_description(about)) else { return Ok(()) };

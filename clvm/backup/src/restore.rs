@@ -15,7 +15,7 @@ use crate::description::{Description, beside, checksum, read_sum};
 use crate::image::{self, Image};
 use crate::talk::converse;
 
-/// How long the daemon may take to say whether it would refuse: it may wait for a lost node.
+/// The timeout of the trial request. The daemon may have to wait for a failed node.
 const TRIAL: Duration = Duration::from_secs(240);
 
 /// What the command line says.
@@ -48,20 +48,20 @@ pub struct Restore {
     verify: bool,
 }
 
-/// A volume that is restored.
+/// The result of a completed restore.
 #[derive(Debug, Serialize)]
 pub struct Restored {
-    /// `VG/LV`
+    /// The name of the restored volume, as `VG/LV`.
     pub volume: String,
-    /// Of the image.
+    /// The image's length.
     pub bytes: u64,
-    /// Its checksum.
+    /// The image's checksum.
     pub sha256: String,
-    /// How long it took.
+    /// The duration of the restore.
     pub seconds: f64,
-    /// The volume was read back.
+    /// Whether the volume was read back and verified.
     pub verified: bool,
-    /// What is not as it was before.
+    /// Warnings about anything that could not be returned to its previous state.
     pub remarks: Vec<String>,
 }
 
@@ -70,10 +70,10 @@ impl Restore {
         self.from.as_os_str() == "-"
     }
 
-    /// Does it; a `quiet` one shows no progress.
+    /// Runs the restore. `quiet` suppresses the progress display.
     ///
     /// # Errors
-    /// The volume is as it was, unless the words say otherwise.
+    /// The restore failed. The volume is unchanged unless the message says otherwise.
     pub fn run(&self, root: &Root, quiet: bool) -> Result<Restored> {
         let (began, shown) = (Instant::now(), self.from.display());
         let file = (!self.is_streamed())
@@ -118,7 +118,7 @@ impl Restore {
         Ok(Restored { volume, bytes, sha256, seconds, verified: self.verify, remarks })
     }
 
-    /// The checksum that the image has to have, and what else is known of it.
+    /// Returns the image's expected checksum, and its description if it has one.
     fn expected(&self) -> Result<(String, Option<Description>)> {
         if let Some(sha256) = &self.sha256 {
             return Ok((sha256.clone(), None));
@@ -151,7 +151,7 @@ impl Restore {
         Ok(())
     }
 
-    /// Standard input as a file; of one that is longer than `said`, enough to see that.
+    /// Copies standard input to a file. Reads at most one byte more than `said`, which is enough to detect excess input.
     fn spool(&self, said: Option<u64>, quiet: bool) -> Result<Image> {
         let mut image = Image::begin(&self.spool.join("plinth-restore"))?;
         let mut input = std::io::stdin().lock().take(said.map_or(u64::MAX, |said| said.saturating_add(1)));

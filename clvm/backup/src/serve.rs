@@ -1,4 +1,4 @@
-//! The node daemon's end, on the thread of the command's connection.
+//! The node daemon's side of backup and restore. It runs on the thread of the command's connection.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -19,11 +19,11 @@ use sha2::{Digest, Sha256};
 use crate::api::{GO, In, Out, PIECE_BYTES, Prepared};
 use crate::hex;
 
-/// How long a command may take to come to its socket.
+/// How long the daemon waits for the command to connect to its data socket.
 const CONNECT: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
-/// Between two questions to all nodes whether the snapshot holds.
+/// The interval at which all nodes are asked whether the snapshot is still valid.
 const CHECK: Duration = Duration::from_secs(1);
-/// How long a command of lvm2's may take: it waits for a lost node to be fenced.
+/// The timeout of an lvm2 command, which may wait for a failed node to be fenced.
 const LVM: Duration = Duration::from_secs(180);
 const SAID_BYTES_MAX: usize = 1000;
 
@@ -48,14 +48,14 @@ fn lvm(root: &Root, words: &[&str]) -> Result<(), Refused> {
     Err(Refused::new(format!("{}: {}", words[0], said.split_whitespace().collect::<Vec<_>>().join(" "))))
 }
 
-/// Tells the command of a socket, and waits for it there.
+/// Reports the path of a new socket to the command, and waits for the command to connect.
 fn meet(root: &Root, tell: &mut dyn FnMut(&Path)) -> Result<UnixStream, Refused> {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let path =
         std::path::absolute(root.join(format!("/run/plinth/io.{}", COUNT.fetch_add(1, Ordering::Relaxed))));
     let path = path.map_err(|e| Refused::new(e.to_string()))?;
     let mut accept = || -> io::Result<UnixStream> {
-        // One of a daemon that was killed.
+        // Remove a socket left by a daemon that was killed.
         let _ = std::fs::remove_file(&path);
         let listener = UnixListener::bind(&path)?;
         tell(&path);
@@ -74,7 +74,7 @@ fn meet(root: &Root, tell: &mut dyn FnMut(&Path)) -> Result<UnixStream, Refused>
     met.map_err(|e| Refused::new(format!("{}: {e}", path.display())))
 }
 
-/// What a command is answered, and the log is told.
+/// Logs the outcome and builds the reply to the command.
 fn outcome(what: &str, done: Result<(), Refused>, remarks: Vec<String>) -> Result<Vec<String>, Refused> {
     remarks.iter().for_each(|remark| tracing::warn!("{what}: {remark}"));
     let Err(e) = done else {
@@ -86,10 +86,10 @@ fn outcome(what: &str, done: Result<(), Refused>, remarks: Vec<String>) -> Resul
     Err(Refused { words, ..e })
 }
 
-/// [`crate::api::BACKUP`]
+/// Handles [`crate::api::BACKUP`].
 ///
 /// # Errors
-/// The command has no whole image.
+/// The command did not receive a complete image.
 pub fn backup(
     volumes: &Volumes,
     root: &Root,
@@ -133,10 +133,10 @@ fn send(backup: &mut Backup<'_>, wish: &Out, mut stream: UnixStream) -> Result<(
     Ok(())
 }
 
-/// [`crate::api::RESTORE`]
+/// Handles [`crate::api::RESTORE`].
 ///
 /// # Errors
-/// The volume is not the image.
+/// The volume was not restored from the image.
 pub fn restore(
     volumes: &Volumes,
     root: &Root,
@@ -167,7 +167,8 @@ pub fn restore(
     outcome(&format!("the restore of {name}"), done, restore.end())
 }
 
-/// The first piece is zeroes until all else is on the medium: half a restore does not look like a file system.
+/// Writes the image to the volume. The first piece is zeroed until all the rest is on stable storage, so that a partial restore
+/// does not look like a file system.
 fn receive(device: Arc<dyn BlockDevice>, wish: &In, mut stream: UnixStream) -> Result<(), Refused> {
     let block = device.geometry().logical_block_bytes;
     if !wish.bytes.is_multiple_of(block.into()) {
@@ -214,7 +215,7 @@ fn receive(device: Arc<dyn BlockDevice>, wish: &In, mut stream: UnixStream) -> R
     }
 }
 
-/// Zeroes take no room in a thin volume.
+/// Writes a piece. Zeroes are unmapped, so that they take no space in a thin volume.
 fn put(volume: &Blocking, at: u64, piece: &[u8]) -> Result<(), IoError> {
     if is_zero(piece) {
         match volume.apply(Op::WriteZeroes { unmap: true }, at, piece.len() as u64) {

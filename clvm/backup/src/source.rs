@@ -1,4 +1,4 @@
-//! The volume that a command means, and the file system on it.
+//! Finds the volume that a command names, and the file system on it.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -13,11 +13,11 @@ use crate::api::Name;
 
 pub const GFS2: &str = "gfs2";
 
-/// A file system on a device of the node.
+/// A file system on one of the node's devices.
 #[derive(Clone, Debug)]
 pub struct FileSystem {
     device: String,
-    /// That its files have.
+    /// The device number that its files report.
     pub number: Number,
     pub at: PathBuf,
     pub kind: String,
@@ -52,7 +52,7 @@ fn file_systems(root: &Root) -> Result<Vec<FileSystem>> {
     Ok(mounts.into_iter().filter_map(gfs2).chain(attached.into_iter().filter_map(of_kernel)).collect())
 }
 
-/// What `text` names: a volume, or where one is mounted.
+/// Resolves `text`, which is a volume name or a mount point.
 pub fn find(root: &Root, text: &str) -> Result<(Name, Option<FileSystem>)> {
     let all = file_systems(root)?;
     let real = Path::new(text).canonicalize().ok();

@@ -1,4 +1,4 @@
-//! The calls for which there is no safe way.
+//! System calls that have no safe wrapper.
 
 #![allow(unsafe_code)]
 
@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 
-/// `_IOWR('X', 119, int)` and `_IOWR('X', 120, int)` of linux/fs.h.
+/// `_IOWR('X', 119, int)` and `_IOWR('X', 120, int)` from linux/fs.h.
 const FIFREEZE: u64 = 0xc004_5877;
 const FITHAW: u64 = 0xc004_5878;
 

@@ -1,4 +1,4 @@
-//! A command's end of the socket.
+//! The command's side of the data socket.
 
 use std::io::{self, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -12,10 +12,11 @@ use serde::Serialize;
 
 use crate::api::GO;
 
-/// The daemon bounds each of its own waits, and reads a large volume back without a word.
+/// The reply timeout is very long because the daemon limits each of its own waits, and sends nothing while it reads back a large
+/// volume.
 const ANSWER: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The socket has ended: the daemon's answer says why.
+/// The data socket was closed. The daemon's reply gives the reason.
 #[derive(Debug)]
 struct Cut(io::Error);
 
@@ -27,7 +28,7 @@ impl std::fmt::Display for Cut {
 
 impl std::error::Error for Cut {}
 
-/// See the module.
+/// The data connection to the node daemon.
 pub struct Line(BufReader<UnixStream>);
 
 impl Line {
@@ -53,7 +54,7 @@ impl Line {
     }
 }
 
-/// Asks for `op`, and does `work` on its socket. Gives what came of it, and the daemon's remarks.
+/// Sends the request `op` and runs `work` on its data socket. Returns the result of `work` and the daemon's warnings.
 pub fn converse<T>(
     root: &Root,
     op: &str,

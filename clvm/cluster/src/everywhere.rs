@@ -1,4 +1,4 @@
-//! Questions to all nodes, and their answers.
+//! The state machine that broadcasts requests to all nodes and collects their replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,72 +7,72 @@ use ha_node::group::{Members, News};
 
 use crate::task::{Message, Task};
 
-/// Questions of this node that are open at a time.
+/// The maximum number of outstanding requests from this node.
 pub const QUESTIONS_MAX: usize = 256;
-/// Of a node's answer in words.
+/// The maximum length of the error message in a reply.
 const TROUBLE_CHARACTERS_MAX: usize = 1000;
 
-/// Why a question is not asked.
+/// The reason why a request was not sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// No quorum, or it is being fenced.
+    /// The node has no quorum or is being fenced.
     #[error("this node may not act: its side of the cluster has no quorum")]
     Inactive,
-    /// [`QUESTIONS_MAX`]
+    /// [`QUESTIONS_MAX`] requests are already outstanding.
     #[error("{QUESTIONS_MAX} changes of volume groups are under way on this node already")]
     TooMany,
-    /// More names than a message holds.
+    /// The names do not fit in one message.
     #[error("so many names do not fit into one message")]
     TooLong,
 }
 
-/// Whose question a task belongs to.
+/// Identifies the request that a task belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Asker {
-    /// Its node.
+    /// The node that sent the request.
     pub node: NodeId,
     start: u64,
     number: u64,
 }
 
-/// What is to be done.
+/// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Act {
-    /// Tell the group.
+    /// Send this message to the process group.
     Send(Vec<u8>),
-    /// This task, and then [`Everywhere::done`]. Without an asker nobody waits for it.
+    /// Run this task, and then call [`Everywhere::done`]. If there is no requester, no reply is expected.
     Do(Option<Asker>, Task),
-    /// The question with that number is answered: by all, or by those that had trouble, in words.
+    /// The request with this number has completed. The list holds the nodes that failed, with their error messages.
     Answered(u64, Vec<(NodeId, String)>),
-    /// Others may use the volumes without this node: it gives all of them up, and says [`ha_node::Node::released`] after that.
+    /// Other nodes may now use the volumes without this node. Release all volumes, and then call [`ha_node::Node::released`].
     GiveUp(String),
 }
 
 #[derive(Debug, Default)]
 struct Question {
-    /// Who has not answered; nobody before the question has its place in the order.
+    /// The nodes that have not replied. Empty until the request is delivered in the group's total order.
     missing: BTreeSet<NodeId>,
     troubles: Vec<(NodeId, String)>,
 }
 
-/// See the module.
+/// One node's state in the broadcast protocol: its outstanding requests, the members, and the suspended VGs.
 #[derive(Debug)]
 pub struct Everywhere {
     me: NodeId,
-    /// Tells this start of the node from others.
+    /// Distinguishes this start of the node from other starts.
     start: u64,
     number: u64,
     is_active: bool,
     members: BTreeSet<NodeId>,
-    /// They are gone, and may still write.
+    /// Nodes that have left but are not fenced yet, and so may still write.
     feared: BTreeSet<NodeId>,
     questions: BTreeMap<u64, Question>,
-    /// Groups whose volumes wait, and for whom.
+    /// The VGs with suspended volumes, and the node that suspended each.
     suspended: BTreeMap<String, NodeId>,
 }
 
 impl Everywhere {
-    /// Of a node that starts; `start` is another one each time.
+    /// Creates the state of a starting node. `start` must differ on each start.
     pub fn new(me: NodeId, start: u64) -> Everywhere {
         Everywhere {
             me,
@@ -86,20 +86,20 @@ impl Everywhere {
         }
     }
 
-    /// Who else has the volumes.
+    /// Returns the nodes that share the volumes.
     pub fn members(&self) -> impl Iterator<Item = NodeId> {
         self.members.iter().copied()
     }
 
-    /// Who is waited for by a question.
+    /// Returns the nodes that a request is still waiting for.
     pub fn missing(&self, number: u64) -> Vec<NodeId> {
         self.questions.get(&number).map(|q| q.missing.iter().copied().collect()).unwrap_or_default()
     }
 
-    /// Asks all nodes to do something. The number comes back with [`Act::Answered`].
+    /// Asks all nodes to run a task. Returns the request number, which [`Act::Answered`] reports on completion.
     ///
     /// # Errors
-    /// See [`Refused`]; nothing was sent.
+    /// See [`Refused`]. Nothing was sent.
     pub fn ask(&mut self, task: &Task) -> Result<(u64, Act), Refused> {
         if !self.is_active {
             return Err(Refused::Inactive);
@@ -114,7 +114,7 @@ impl Everywhere {
         Ok((number, Act::Send(bytes)))
     }
 
-    /// This node has done what was asked, or could not.
+    /// Builds the reply after this node has run a task, successfully or not.
     pub fn done(&self, asker: Asker, result: Result<(), String>) -> Option<Act> {
         let Asker { node, start, number } = asker;
         let trouble = result.err().map(|why| why.chars().take(TROUBLE_CHARACTERS_MAX).collect());
@@ -122,7 +122,7 @@ impl Everywhere {
         self.members.contains(&self.me).then_some(Act::Send(bytes))
     }
 
-    /// What follows from the group's news.
+    /// Handles an event from the process group, and returns the resulting actions.
     pub fn hear(&mut self, news: &News) -> Vec<Act> {
         match news {
             News::Members(members) => self.met(members),
@@ -184,7 +184,7 @@ impl Everywhere {
         }
     }
 
-    /// A node is done with a question, or with all of them.
+    /// Stops waiting for `node` in the request `only`, or in all requests.
     fn answered(&mut self, node: NodeId, only: Option<u64>) -> Vec<Act> {
         let mut acts = Vec::new();
         self.questions.retain(|&number, question| {
@@ -198,11 +198,11 @@ impl Everywhere {
         acts
     }
 
-    /// What a node had is over.
+    /// Handles the fencing of a node.
     fn is_harmless(&mut self, node: NodeId) -> Vec<Act> {
         self.feared.remove(&node);
         if self.members.contains(&node) {
-            // An earlier life of a member: it was waited for before that came in.
+            // This was an earlier incarnation of a member. Its fencing was awaited before the member joined.
             return Vec::new();
         }
         let mut acts = self.answered(node, None);
@@ -214,7 +214,7 @@ impl Everywhere {
         acts
     }
 
-    /// This node is out: nobody answers it any more.
+    /// Handles this node's removal from the group. No more replies will arrive.
     fn gone(&mut self, why: &str) -> Vec<Act> {
         let questions = std::mem::take(&mut self.questions);
         let lost = |number| Act::Answered(number, vec![(self.me, why.to_owned())]);

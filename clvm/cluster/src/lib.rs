@@ -1,4 +1,5 @@
-//! Volume groups that several nodes use at once: a change of one reaches all of them before anybody goes on.
+//! Coordinates volume groups that several nodes use concurrently. A metadata change reaches all nodes before I/O resumes on any
+//! of them.
 //!
 //! ```text
 //!   who changes a group           all nodes, itself included
@@ -7,14 +8,15 @@
 //!   ask(Reload) ────────────────▶ the tables are those of the disks, requests go on ─▶ done
 //! ```
 //!
-//! Everything goes through a group of the cluster ([`ha_node::group`]), so that all nodes hear it in one order. Invariants:
-//! 1. While a text is written, no node that can still write uses a table that the text changes. So a node that is lost is waited for until it
-//!    is harmless.
-//! 2. Where the one who asked is lost, its volumes go on by what the disks say, once it is harmless: it may still have written until then.
-//! 3. Each question is answered once.
+//! All messages go through a cluster process group ([`ha_node::group`]), so all nodes receive them in the same order. Invariants:
+//! 1. While metadata is being written, no node that can still write uses a table that the new metadata changes. A request
+//!    therefore waits for a failed node until that node is fenced.
+//! 2. If the requester fails, the volumes that it suspended resume with the on-disk metadata. This happens only after the
+//!    requester is fenced, because it may write until then.
+//! 3. Each request completes exactly once.
 //!
-//! Nothing here keeps two nodes from changing one group at a time: who does has the group's lock. What a node activates while a group is
-//! being changed is the lock's business, too.
+//! This crate does not prevent two nodes from changing a VG concurrently, or a node from activating a volume during a change. The
+//! VG lock does both.
 
 mod everywhere;
 mod task;
@@ -24,5 +26,5 @@ mod tests;
 pub use everywhere::{Act, Asker, Everywhere, QUESTIONS_MAX, Refused};
 pub use task::{Step, Task, VERSION};
 
-/// The group of all nodes with volumes.
+/// The name of the process group that all nodes with volumes join.
 pub const GROUP: &str = "volumes";

@@ -1,95 +1,97 @@
-//! What nodes ask of each other.
+//! The messages that nodes exchange.
 
 use ha_node::group::MESSAGE_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::Refused;
 
-/// Version of the messages, their first byte. A later one may be sent once all members are known to read it.
+/// The protocol version, which is the first byte of each message. A later version may be sent once all members are known to
+/// support it.
 pub const VERSION: u8 = 1;
 
-/// What all nodes are to do. New kinds come at the end; a node that does not know one says so.
+/// A task for all nodes. Add new variants at the end. A node replies with an error to a variant that it does not know.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Task {
     /// Requests for these volumes of a group wait until [`Task::Reload`]: their UUIDs; none: all of them.
     Suspend {
-        /// The group's UUID.
+        /// The VG's UUID.
         group: String,
-        /// See there.
+        /// The UUIDs of the volumes. Empty means all volumes.
         volumes: Vec<String>,
     },
-    /// The group's volumes are what the disks say.
+    /// Reload the VG's tables from the on-disk metadata.
     Reload {
-        /// The group's UUID.
+        /// The VG's UUID.
         group: String,
     },
-    /// Volumes of a group, by name, become devices of every node.
+    /// Activate volumes of a VG on every node.
     Activate {
-        /// The group's name.
+        /// The VG's name.
         group: String,
-        /// See there.
+        /// The names of the volumes.
         volumes: Vec<String>,
     },
-    /// They are taken away from every node; none: all of the group's.
+    /// Deactivate volumes of a VG on every node.
     Deactivate {
-        /// The group's name.
+        /// The VG's name.
         group: String,
-        /// See there.
+        /// The names of the volumes. Empty means all volumes.
         volumes: Vec<String>,
     },
     /// A step of a backup or a restore.
     Copy {
         /// The volume's UUID.
         volume: String,
-        /// See there.
+        /// The step to run.
         step: Step,
     },
 }
 
-/// What a node does for the one that copies a volume out or in. Snapshots have random numbers.
+/// A step that each node runs for the node that backs up or restores a volume. Snapshot IDs are random.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
-    /// It gets ready for a snapshot. Where the volume is not active, it only sees to it that this stays so.
+    /// Prepare for a snapshot. If the volume is inactive, the node only ensures that it stays inactive.
     Prepare {
-        /// The snapshot.
+        /// The snapshot ID.
         id: u64,
-        /// The name of the LV for what is overwritten; none: nothing may be.
+        /// The name of the LV that stores overwritten data. If `None`, no data may be overwritten.
         room: Option<String>,
-        /// The nodes that have an area there, in this order.
+        /// The nodes that have an area in that LV, in the order of their areas.
         nodes: Vec<u32>,
-        /// A file system on the volume is no reason to refuse: it is frozen, or is not meant to be.
+        /// Accept a mounted file system on the volume, because it is frozen or the user asked for no freeze.
         may_be_mounted: bool,
     },
-    /// The volume waits on all nodes: what it has now is kept.
+    /// Start the snapshot. The volume is suspended on all nodes, and its current contents are preserved.
     Begin(u64),
-    /// It says whether all was kept until now. What lies before `done` is needed no more.
+    /// Report whether the snapshot is still valid. Data before `done` is no longer needed.
     Check {
-        /// The snapshot.
+        /// The snapshot ID.
         id: u64,
-        /// Bytes that are copied.
+        /// The number of bytes copied so far.
         done: u64,
     },
-    /// The snapshot is over.
+    /// End the snapshot.
     End(u64),
-    /// It says who uses the volume.
+    /// Report any user of the volume.
     Unused,
-    /// It takes the volume out of use until [`Step::Return`].
+    /// Take the volume out of use until [`Step::Return`].
     Lend,
-    /// It has the volume as before.
+    /// Return the volume to its previous state.
     Return,
 }
 
-/// What is sent to the group.
+/// A message to the process group.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// `start` and `number` name the question among all of its node's.
+    /// A request. `start` and `number` identify it among the sender's requests.
     Ask { start: u64, number: u64, task: Vec<u8> },
-    /// The answer of a node to the question of another one; none: it is done.
+    /// A reply to a request from node `to`. `trouble` is `None` on success.
     Answer { to: u32, start: u64, number: u64, trouble: Option<String> },
 }
 
 impl Task {
-    /// Whether it is done without waiting for a change of volumes that is under way on the node: that may wait for the same of others.
+    /// Whether the task must run without waiting for a volume change in progress on this node. That change may itself be waiting
+    /// for other nodes to run such a task.
     pub fn is_prompt(&self) -> bool {
         matches!(self, Task::Suspend { .. } | Task::Copy { step: Step::Begin(_) | Step::Check { .. }, .. })
     }

@@ -1,4 +1,4 @@
-//! LVs that come into use and go out of it: by the node daemon, which makes their devices.
+//! Activation and deactivation of LVs. The node daemon creates and removes their devices.
 
 use clvm_engine::api::{self, Activate, Deactivate, Share};
 use clvm_metadata::vg::Flags;
@@ -11,19 +11,19 @@ use crate::daemon::Daemon;
 use crate::session::{Done, Fail, Session};
 use crate::world::World;
 
-/// What `-a` says.
+/// The value of `-a`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wanted {
     /// `y`, `ey`, `sy`, `ly`
     Active,
-    /// `ay`: those that are meant to be activated at boot.
+    /// `ay`: only the LVs that are configured for activation at boot.
     Automatic,
-    /// `n` and the like.
+    /// `n` and its variants.
     Inactive,
 }
 
 impl Wanted {
-    /// That of the options.
+    /// Reads `-a` from the command's options.
     pub fn of(session: &Session<'_, '_>) -> Option<Wanted> {
         Some(match session.given.value("activate")? {
             "n" | "en" | "sn" | "ln" | "0" => Wanted::Inactive,
@@ -38,10 +38,10 @@ pub fn ignores_events(session: &Session<'_, '_>) -> bool {
     !session.conf.is_on("global/event_activation")
 }
 
-/// Brings LVs of a group into use, or out of it.
+/// Activates or deactivates LVs of a VG.
 ///
 /// # Errors
-/// The daemon refuses, or there is none.
+/// The daemon refuses or is not running.
 pub fn change(
     session: &mut Session<'_, '_>,
     world: &World,
@@ -52,7 +52,7 @@ pub fn change(
     if wanted == Wanted::Inactive {
         confirm_origins(session, group, lvs)?;
         let lvs = with_snapshots(group, lvs);
-        // Also those that are not active: another node may have them, or the daemon may be waiting to activate them again.
+        // Include inactive LVs: they may be active on another node, or the daemon may be waiting to reactivate them.
         deactivate(session, world, group, &lvs)?;
         let mapped =
             lvs.iter().filter(|name| group.lv(name).is_some_and(|lv| world.states.is_in_kernel(group, lv)));
@@ -81,7 +81,7 @@ pub fn change(
     activate(session, world, group, &with_snapshots(group, &listed))
 }
 
-/// These volumes, with their origins and all snapshots of those: an origin and its snapshots are active together.
+/// Extends `lvs` with their origins and all snapshots of those origins, because an origin and its snapshots are active together.
 fn with_snapshots(group: &VolumeGroup, lvs: &[String]) -> Vec<String> {
     let snapshots: Vec<_> = snapshot::all(group).filter(|snapshot| !snapshot.is_merging).collect();
     let named =
@@ -100,7 +100,7 @@ fn with_snapshots(group: &VolumeGroup, lvs: &[String]) -> Vec<String> {
     all
 }
 
-/// Asks, as lvm2 does, before the deactivation of a snapshot takes an origin along that was not named.
+/// Like lvm2, asks for confirmation if deactivating a snapshot also deactivates an origin that the user did not name.
 fn confirm_origins(session: &mut Session<'_, '_>, group: &VolumeGroup, lvs: &[String]) -> Done {
     for snapshot in snapshot::all(group).filter(|snapshot| lvs.contains(&snapshot.store)) {
         let is_visible = group.lv(&snapshot.origin).is_some_and(|lv| lv.flags.has(&Flags::VISIBLE));
@@ -134,27 +134,27 @@ fn warn_of_unused_devices_file(session: &mut Session<'_, '_>) {
     }
 }
 
-/// The failure of a deactivation while the daemon does not answer.
+/// The error for a deactivation while the daemon is unresponsive.
 pub fn not_deactivated(why: &str) -> Fail {
     Fail::failed(format!(
         "Cannot deactivate volumes: {why}. They may still be active; check `plinth status`, and try again."
     ))
 }
 
-/// Whether an LV is among those that `-a` means.
+/// Whether `-a` applies to this LV.
 fn is_meant(session: &Session<'_, '_>, group: &VolumeGroup, lv: &LogicalVolume, wanted: Wanted) -> bool {
     let is_skipped = lv.flags.has(&Flags::ACTIVATION_SKIP) && !session.given.has("ignoreactivationskip");
     let is_automatic = !lv.flags.has(&Flags::NOAUTOACTIVATE) && !group.flags.has(&Flags::NOAUTOACTIVATE);
-    // The store of a snapshot that goes back is a part of its origin.
+    // The COW store of a merging snapshot is part of its origin.
     let is_merging =
         clvm_volume::snapshot::of_store(group, &lv.name).is_some_and(|snapshot| snapshot.is_merging);
     !is_skipped && !is_merging && (wanted != Wanted::Automatic || is_automatic)
 }
 
-/// Whether volumes can be activated at all: asked before anything is changed.
+/// Checks that volumes can be activated. Call this before changing anything.
 ///
 /// # Errors
-/// No daemon runs.
+/// The daemon is not running or does not respond.
 pub fn check(world: &World, what: &str) -> Done {
     match &world.states.daemon {
         Daemon::Absent => Err(Fail::failed(format!(
@@ -165,10 +165,10 @@ pub fn check(world: &World, what: &str) -> Done {
     }
 }
 
-/// Has the daemon make devices of LVs.
+/// Asks the daemon to activate LVs.
 ///
 /// # Errors
-/// It refuses, or there is none.
+/// The daemon refuses or is not running.
 pub fn activate(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, lvs: &[String]) -> Done {
     let share = match (session.given.value("activate"), is_by_node(group)) {
         (Some("ey"), _) => Share::Exclusive,
@@ -187,12 +187,12 @@ pub fn activate(session: &mut Session<'_, '_>, world: &World, group: &VolumeGrou
     activate_as(session, world, group, lvs, share)
 }
 
-/// As with lvmlockd: each node activates and deactivates for itself, and alone unless it says `-asy`.
+/// Whether activation works as with lvmlockd: each node activates and deactivates for itself, exclusively unless `-asy` is given.
 pub fn is_by_node(group: &VolumeGroup) -> bool {
     group.is_shared() && !group.flags.has(&Flags::CLUSTERED)
 }
 
-/// `--refresh`: those of them that are active become what the disks say, and stay with the nodes that have them.
+/// Implements `--refresh`: reloads the active LVs among `lvs` from the on-disk metadata. They stay active on the same nodes.
 ///
 /// # Errors
 /// The daemon refuses.
@@ -205,10 +205,10 @@ pub fn refresh(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup
     activate_as(session, world, group, &active, Share::Same)
 }
 
-/// The same, for those nodes.
+/// Asks the daemon to activate LVs on the nodes that `share` selects.
 ///
 /// # Errors
-/// As above.
+/// The daemon refuses or is not running.
 pub fn activate_as(
     session: &mut Session<'_, '_>,
     world: &World,
@@ -229,7 +229,7 @@ pub fn activate_as(
     if lvs.len() == 1 {
         return Err(refused);
     }
-    // One that cannot be used is in nobody's way.
+    // Retry one by one, so that an unusable LV does not block the others.
     let mut done = Ok(());
     for lv in lvs {
         if let Err(fail) = ask(&Activate { volumes: vec![lv.clone()], ..body.clone() }) {
@@ -264,10 +264,10 @@ pub fn request(
     }
 }
 
-/// Has the daemon take them away.
+/// Asks the daemon to deactivate LVs.
 ///
 /// # Errors
-/// Somebody has one of them open.
+/// One of the LVs is open.
 pub fn deactivate(session: &Session<'_, '_>, world: &World, group: &VolumeGroup, lvs: &[String]) -> Done {
     let mut named = group.lvs.iter().filter_map(|lv| Some((lv, world.states.left(group, lv)?)));
     if let Some((lv, left)) = named.find(|(lv, _)| lvs.contains(&lv.name)) {

@@ -1,4 +1,5 @@
-//! Changes of groups: under the group's lock, with a copy of the text before and after, through the node daemon where there is one.
+//! Commits VG changes under the VG lock, through the node daemon if one is running. The metadata is archived before a change and
+//! backed up after it.
 
 use std::collections::BTreeMap;
 
@@ -19,10 +20,10 @@ use crate::session::{Done, Fail, Session};
 use crate::world::{View, World};
 
 impl Session<'_, '_> {
-    /// The group of that name, which is to be changed.
+    /// Looks up a VG by name in order to change it.
     ///
     /// # Errors
-    /// There is none, or several.
+    /// No VG has this name, or several do.
     pub fn group<'w>(&mut self, world: &'w World, name: &str) -> Done<&'w VolumeGroup> {
         let named = world.looked.survey.groups.iter().filter(|found| found.group.name == name);
         let found: Vec<_> = named.collect();
@@ -42,7 +43,7 @@ impl Session<'_, '_> {
         Ok(&group.group)
     }
 
-    /// The groups that this machine may look at. Whoever names another one hears why not.
+    /// Returns the VGs that this host may view. Records why each other VG is hidden, in case the user names it.
     pub fn views<'w>(&mut self, world: &'w World) -> Vec<View<'w>> {
         let mut views = Vec::new();
         for found in &world.looked.survey.groups {
@@ -64,7 +65,7 @@ impl Session<'_, '_> {
         views
     }
 
-    /// Whether this machine may use the group.
+    /// Checks that the VG's system ID allows this host to use it.
     fn check_owner(&self, group: &VolumeGroup) -> Done {
         let Some(owner) = group.system_id.as_ref().filter(|id| !id.is_empty()) else { return Ok(()) };
         if owner::is_own(&self.conf, &self.t.root, owner) {
@@ -76,15 +77,15 @@ impl Session<'_, '_> {
         Err(Fail::failed(format!("Cannot access VG {} with system ID {owner} with {own}.", group.name)))
     }
 
-    /// This machine's name for `system_id`.
+    /// Returns this host's system ID.
     pub fn system_id(&self) -> Option<String> {
         owner::system_id(&self.conf, &self.t.root)
     }
 
-    /// Whether this machine may change the group now. A command that writes labels before its commit calls this first.
+    /// Checks that this host may change the VG now. A command that writes labels before its commit calls this first.
     ///
     /// # Errors
-    /// It may not.
+    /// The change is not allowed.
     pub fn check_change(
         &mut self,
         world: &World,
@@ -105,15 +106,15 @@ impl Session<'_, '_> {
         old.filter(|_| !world.states.daemon.runs()).map_or(Ok(()), |old| check_left(world, old, next))
     }
 
-    /// Brings a changed group to its devices; of a new one, `old` is nothing, and of one that goes, `next`.
+    /// Writes a changed VG to its devices. `old` is `None` for a new VG, and `next` is `None` for a VG that is being removed.
     ///
     /// # Errors
-    /// Nothing was changed, or nobody knows.
+    /// Nothing was changed, or the outcome is unknown.
     pub fn commit(&mut self, world: &World, old: Option<&VolumeGroup>, next: Option<&VolumeGroup>) -> Done {
         let Some(group) = next.or(old) else { return Ok(()) };
         self.check_change(world, old, next)?;
         let backups = Backups::of(&self.conf)?;
-        // Of a group that goes, and of one that comes from a backup, nobody expects another one.
+        // No backup is expected for a VG that is being removed or was restored from a backup.
         let is_kept = next.is_some() || old.is_some_and(|old| !old.lvs.is_empty());
         let has_none = !backups.is_on() || self.given.is_yes("autobackup") == Some(false);
         if is_kept && has_none && self.command.name != "vgcfgrestore" {
@@ -125,7 +126,7 @@ impl Session<'_, '_> {
         let made = self.made();
         let line = self.line.clone();
         let stamp = Stamp { made: &made, local: self.local, command: &line };
-        // Who wants no copies gets by where there is no room for them.
+        // With `--autobackup n`, the command works even if there is no space for the archive.
         if let Some(old) = old.filter(|_| self.given.is_yes("autobackup") != Some(false)) {
             let kept = backups.before(old, &stamp, &mut reactor::SystemEntropy);
             kept.map_err(|e| {
@@ -133,14 +134,14 @@ impl Session<'_, '_> {
             })?;
         }
         let from = old.map_or(0, |old| old.seqno);
-        // A change of several steps is one.
+        // A change of several steps increments the sequence number only once.
         let mut next = next.map(|next| VolumeGroup { seqno: from + 1, ..next.clone() });
         next.iter_mut().for_each(|next| self.note_last_seen(next));
         let text = next
             .as_ref()
             .map_or_else(String::new, |next| text_for(next, &made, &targets(next, &world.looked.found)));
         let change = Change { uuid: group.uuid, from, text: &text };
-        // Also where nobody asks what is active, a daemon that runs has to know.
+        // A running daemon must learn of the change, even if the command did not query the activation state.
         let daemon = match &world.states.daemon {
             Daemon::Unasked => Daemon::find(&self.t.root)?.0,
             known => known.clone(),
@@ -154,7 +155,7 @@ impl Session<'_, '_> {
             let commit = api::Commit { group: group.uuid.to_string(), from, text: text.clone(), devices };
             commit_in_daemon(&daemon, commit, zero)?
         } else {
-            // Another machine may have changed the group while this command waited for an answer.
+            // Reread the devices: another host may have changed the VG while this command waited at a prompt.
             let is_used = |device: &&std::sync::Arc<dyn clvm_store::Device>| {
                 devices.values().any(|name| name == device.name())
             };
@@ -180,7 +181,7 @@ impl Session<'_, '_> {
         Ok(())
     }
 
-    /// A second change of the same command: what is there now.
+    /// Rereads the devices before a second change by the same command.
     pub fn again(&mut self, world: World) -> World {
         if self.is_test() {
             return world;
@@ -194,7 +195,7 @@ fn check_answers(daemon: &Daemon, group: &VolumeGroup) -> Done {
     Err(Fail::failed(format!("VG {} is not changed while its volumes may be in use: {why}", group.name)))
 }
 
-/// Has the node daemon write a change. Returns its warnings.
+/// Asks the node daemon to write a change. Returns its warnings.
 fn commit_in_daemon(daemon: &Daemon, commit: api::Commit, zero: Vec<String>) -> Done<Vec<String>> {
     let answer: Result<serde_json::Value, CallError> = if zero.is_empty() {
         daemon.ask(api::COMMIT, &commit)
@@ -230,7 +231,7 @@ fn commit_directly(
     Ok(commit_group(looked, change, next)?)
 }
 
-/// Where the PVs of groups are.
+/// Maps the UUIDs of the VGs' PVs to their device names.
 pub fn devices<'g>(
     looked: &Looked,
     groups: impl Iterator<Item = &'g VolumeGroup>,
@@ -242,13 +243,13 @@ pub fn devices<'g>(
     groups.flat_map(|group| &group.pvs).filter_map(place).collect()
 }
 
-/// Refuses to take a volume, or extents of it, from users who wait for the next node daemon.
+/// Refuses to remove a volume or any of its extents while its users are waiting for the next node daemon.
 ///
 /// # Errors
-/// Somebody does.
+/// An affected volume has such users.
 fn check_left(world: &World, old: &VolumeGroup, next: Option<&VolumeGroup>) -> Done {
     let moved = next.map_or_else(Vec::new, |next| clvm_engine::moved(old, next));
-    // One that only grows keeps what it has.
+    // An LV that only grows keeps its existing extents.
     let grows = |lv: &LogicalVolume| {
         let new = next.and_then(|next| next.lv(&lv.name)).map_or(&[][..], |new| &new.segments);
         let has = |(old, new): (&Segment, &Segment)| {
@@ -271,7 +272,7 @@ fn check_left(world: &World, old: &VolumeGroup, next: Option<&VolumeGroup>) -> D
     Err(is_left(old, &name, &path))
 }
 
-/// Why nothing is taken from an LV that was attached when its daemon ended.
+/// The error for an LV that cannot be changed because it was attached when its daemon exited.
 pub fn is_left(group: &VolumeGroup, name: &str, path: &std::path::Path) -> Fail {
     Fail::failed(format!(
         "Logical volume {}/{name} is attached as {}, and its users wait for the node daemon: start plinthd first.",
@@ -280,10 +281,10 @@ pub fn is_left(group: &VolumeGroup, name: &str, path: &std::path::Path) -> Fail 
     ))
 }
 
-/// Refuses what would take extents from under a volume that device-mapper has: it would go on writing there.
+/// Refuses to take extents from a volume that is active in device-mapper, because the kernel would keep writing to them.
 ///
 /// # Errors
-/// Another program has it active.
+/// Another program has activated the volume.
 pub fn check_kernel(world: &World, group: &VolumeGroup, lv: &LogicalVolume) -> Done {
     if world.states.is_in_kernel(group, lv) {
         return Err(Fail::failed(mapper::refusal(&group.name, &lv.name)));
