@@ -12,7 +12,7 @@ pub const VERSION: u8 = 1;
 /// A task for all nodes. Add new variants at the end. A node replies with an error to a variant that it does not know.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Task {
-    /// Requests for these volumes of a group wait until [`Task::Reload`]: their UUIDs; none: all of them.
+    /// Suspend I/O on volumes of a VG until the next `Reload`.
     Suspend {
         /// The VG's UUID.
         group: String,

@@ -1,4 +1,5 @@
-//! What operands name: groups, LVs and PVs, by names, paths and tags. What is not there is said, and the rest is done all the same.
+//! Resolves operands (names, paths and tags) to VGs, LVs and PVs. A missing object is reported, and the others are still
+//! processed.
 
 use clvm_metadata::vg::{Flags, PhysicalVolume};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
@@ -9,21 +10,21 @@ use crate::report::{self, Kind};
 use crate::session::{Done, Fail, Session};
 use crate::world::{View, World};
 
-/// What was found, and whether that is all.
+/// The objects that the operands resolved to.
 pub struct Chosen<T> {
-    /// In the order of the groups.
+    /// The objects, in VG order.
     pub found: Vec<T>,
-    /// What was not found was said.
+    /// An error if an operand was not found. The error has already been printed.
     pub done: Done,
 }
 
-/// A group, or some of its LVs or PVs, that a command chose before it locked the group.
+/// A VG, or some of its LVs or PVs, that a command selected before it locked the VG.
 pub enum Selected {
-    /// A group, by name.
+    /// A VG, by name.
     Group(String),
-    /// The names of a group and of its LVs.
+    /// The names of a VG and of its selected LVs.
     Lvs(String, Vec<String>),
-    /// The name of a group, and the UUID of one of its PVs.
+    /// The name of a VG, and the UUID of one of its PVs.
     Pv(String, Uuid),
 }
 
@@ -89,20 +90,20 @@ impl Selected {
     }
 }
 
-/// A name without the folder of devices.
+/// Strips the `/dev/` or `/dev/mapper/` prefix from a name, leaving `VG` or `VG/LV`.
 pub fn plain(name: &str) -> String {
     if let Some(mapped) = name.strip_prefix("/dev/mapper/") {
-        // VG-LV, with two dashes for each one in a name.
+        // The form is VG-LV, and each dash within a name is doubled.
         let marked = mapped.replace("--", "\0");
         return marked.replacen('-', "/", 1).replace('\0', "-");
     }
     name.strip_prefix("/dev/").unwrap_or(name).to_owned()
 }
 
-/// The group of an argument, and the LV in it.
+/// Splits an argument into a VG name and an optional LV name.
 ///
 /// # Errors
-/// It has more parts than these.
+/// The argument has more than two components.
 pub fn split(argument: &str) -> Done<(String, Option<String>)> {
     let name = plain(argument);
     let parts: Vec<&str> = name.split('/').collect();
@@ -113,7 +114,7 @@ pub fn split(argument: &str) -> Done<(String, Option<String>)> {
     }
 }
 
-/// Says that there is no such group.
+/// Reports that a VG does not exist or is foreign.
 pub fn no_group(session: &mut Session<'_, '_>, name: &str) -> Fail {
     if let Some((_, fail)) = session.foreign.iter().find(|(group, _)| group == name) {
         let fail = fail.clone();
@@ -123,7 +124,7 @@ pub fn no_group(session: &mut Session<'_, '_>, name: &str) -> Fail {
     Fail::said(5)
 }
 
-/// The groups that the operands name; all if there are none.
+/// Returns the VGs that the operands name, or all VGs if there are no operands.
 pub fn groups<'v>(session: &mut Session<'_, '_>, views: &'v [View<'v>]) -> Chosen<&'v View<'v>> {
     let operands = session.given.operands.clone();
     if operands.is_empty() {
@@ -151,14 +152,15 @@ pub fn groups<'v>(session: &mut Session<'_, '_>, views: &'v [View<'v>]) -> Chose
     Chosen { found, done }
 }
 
-/// The LVs that the operands name, by their places in each group; all that users see if there are none. `has_hidden`: the others, too.
+/// Returns the LVs that the operands name, as indices within each VG, or all visible LVs if there are no operands. `has_hidden`
+/// includes hidden LVs.
 pub fn lvs<'v>(
     session: &mut Session<'_, '_>,
     views: &'v [View<'v>],
     has_hidden: bool,
 ) -> Chosen<(&'v View<'v>, Vec<usize>)> {
     let operands = session.given.operands.clone();
-    // What names a snapshot and its origin is no volume of its own.
+    // The internal LV that links a snapshot to its origin is not a real volume.
     let is_real = |view: &View<'_>, at: usize| {
         view.group.lvs[at].segments.first().is_none_or(|segment| segment.type_name() != "snapshot")
     };
@@ -216,7 +218,8 @@ pub fn lvs<'v>(
     Chosen { found: found.filter(|(_, lvs)| !lvs.is_empty()).collect(), done }
 }
 
-/// The PVs that the operands name, each as a line; all if there are none. `has_others`: devices that are none, too.
+/// Returns a report row for each PV that the operands name, or for all PVs if there are no operands. `has_others` includes
+/// devices that are not PVs.
 pub fn pvs<'v>(
     session: &mut Session<'_, '_>,
     world: &'v World,
@@ -272,7 +275,7 @@ fn rows_of_pvs<'v>(world: &'v World, views: &'v [View<'v>], has_others: bool) ->
     }
     let known: Vec<Option<usize>> = rows.iter().map(|row| row.device).collect();
     for (at, pv) in world.looked.found.iter().enumerate() {
-        // Those of groups that this machine may not use are nobody's here.
+        // A PV of a foreign VG must not be listed as an orphan.
         let is_owned = pv.as_ref().is_some_and(|pv| world.looked.owner(pv.label.uuid).is_some());
         if !known.contains(&Some(at)) && !is_owned && (pv.is_some() || has_others) {
             rows.push(Row { device: Some(at), ..Row::of(world, None) });
@@ -281,10 +284,10 @@ fn rows_of_pvs<'v>(world: &'v World, views: &'v [View<'v>], has_others: bool) ->
     rows
 }
 
-/// The LV of that name, or lvm2's words for one that is not there.
+/// Looks up an LV by name.
 ///
 /// # Errors
-/// There is none.
+/// The LV does not exist. The message is lvm2's.
 pub fn lv<'g>(group: &'g VolumeGroup, name: &str) -> Done<&'g LogicalVolume> {
     group
         .lv(name)

@@ -1,19 +1,19 @@
-//! Every command: one line each.
+//! The table of all commands.
 
 use crate::session::{Done, Session};
 use crate::{lv, misc, pv, report, vg};
 
-/// A command of lvm2.
+/// An lvm2 command.
 pub struct Command {
-    /// `pvs`
+    /// The command's name, such as `pvs`.
     pub name: &'static str,
-    /// What it does.
+    /// A one-line description.
     pub about: &'static str,
-    /// How it is called: several ways have `|` between them, words of which one is meant `/`.
+    /// The usage synopsis. `|` separates forms of the command, and `/` separates alternative words.
     pub operands: &'static str,
-    /// Operands that there are at least.
+    /// The minimum number of operands.
     pub least: usize,
-    /// Its options, by their keys, beside [`COMMON`].
+    /// The keys of the command's options, in addition to [`COMMON`].
     pub options: &'static str,
     /// Checks the options against the command's modes, then runs it.
     pub run: fn(&mut Session<'_, '_>) -> Done,
@@ -41,7 +41,7 @@ macro_rules! displayed {
         )
     };
 }
-/// What a new PV is asked for.
+/// The options that configure a new PV.
 macro_rules! labelled {
     ($more:literal) => {
         concat!(
@@ -57,7 +57,7 @@ const RESIZE: &str = "size extents fs fsmode resizefs stripes stripesize poolmet
 
 macro_rules! commands {
     ($($name:literal, $about:literal, $operands:literal $least:literal, $options:expr, $run:path;)*) => {
-        /// See the module. Sorted.
+        /// All commands, sorted by name.
         pub const COMMANDS: &[Command] = &[$(Command {
             name: $name,
             about: $about,
@@ -154,13 +154,13 @@ commands! {
 }
 
 impl Command {
-    /// Whether there is one way to call it: that is shown to who did it wrong.
+    /// Whether the command has a single form, which is then shown after a syntax error.
     pub fn has_one_way(&self) -> bool {
         !self.operands.contains('|') && !self.operands.starts_with('[') && self.least > 0
     }
 }
 
-/// The command of that name.
+/// Looks up a command by name.
 pub fn find(name: &str) -> Option<&'static Command> {
     COMMANDS.iter().find(|command| command.name == name)
 }

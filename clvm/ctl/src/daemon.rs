@@ -1,4 +1,4 @@
-//! The node daemon, as far as volumes are concerned.
+//! The client for the node daemon's volume operations.
 
 use std::io;
 use std::time::Duration;
@@ -13,14 +13,15 @@ use replicator_engine::Kept;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// How long the daemon may take to say what it has: reports do not wait for one that hangs.
+/// The timeout for status queries, so that reports do not wait for a hung daemon.
 const ANSWER: Duration = Duration::from_secs(3);
-/// How long the daemon may take to read or write a piece of a device.
+/// The timeout for reading or writing one piece of a device through the daemon.
 const PIECE: Duration = Duration::from_secs(20);
-/// How long a change may take: it goes to all devices.
+/// The timeout for a change, which is written to all devices.
 pub const CHANGE: Duration = Duration::from_secs(120);
 
-/// An imported disk is a PV by its first name alone. Operands that call it by another one of /dev/disk get that, and keep their extents.
+/// Replaces /dev/disk aliases in the operands with the imported disk's primary name, which is the only name of its PV. Extent
+/// ranges are preserved.
 pub fn name_disks(root: &Root, operands: &mut [String]) {
     #[derive(serde::Deserialize)]
     struct Known {
@@ -33,7 +34,7 @@ pub fn name_disks(root: &Root, operands: &mut [String]) {
     if disks.peek().is_none() {
         return;
     }
-    // A daemon that does not answer is told of by who looks at the devices.
+    // An unresponsive daemon is reported later, by the device scan.
     let all: Vec<Known> = tool::view(root, "devices").unwrap_or_default();
     for operand in disks {
         let renamed = |known: &Known| {
@@ -47,24 +48,24 @@ pub fn name_disks(root: &Root, operands: &mut [String]) {
     }
 }
 
-/// Whether there is one.
+/// The state of the node daemon.
 #[derive(Clone, Debug)]
 pub enum Daemon {
-    /// `--driverloaded n`: nobody asks.
+    /// `--driverloaded n`: the daemon was not queried.
     Unasked,
-    /// None runs, or it has no volumes. Nothing of ours is in use.
+    /// No daemon is running, or it has no volume engine. None of Plinth's volumes is active.
     Absent,
-    /// It answers.
+    /// The daemon responds.
     Runs(Root),
-    /// It is there, and does not answer: nobody knows what is in use, and nothing is changed.
+    /// The daemon is running but does not respond. The activation state is unknown, so nothing may be changed.
     Silent(String),
 }
 
 impl Daemon {
-    /// Looks for it: with what is active, and the devices that it has.
+    /// Queries the daemon. Returns its state, its active volumes and its devices.
     ///
     /// # Errors
-    /// This user may not ask it.
+    /// This user is not allowed to query the daemon.
     pub fn find(root: &Root) -> Result<(Daemon, Vec<Active>, Vec<api::Device>), CallError> {
         let ask = || -> Result<_, CallError> {
             let mut client = Client::connect_to_view(root)?;
@@ -73,7 +74,7 @@ impl Daemon {
         };
         match ask() {
             Ok((active, devices)) => Ok((Daemon::Runs(root.clone()), active, devices)),
-            // Its backlog of connections is full.
+            // The daemon's listen backlog is full.
             Err(CallError::NoDaemon { source, .. })
                 if matches!(source.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) =>
             {
@@ -98,10 +99,10 @@ impl Daemon {
         matches!(self, Daemon::Runs(_))
     }
 
-    /// Asks it for something that changes volumes.
+    /// Sends the daemon a request that changes volumes.
     ///
     /// # Errors
-    /// It refuses, or does not answer.
+    /// The daemon refuses or does not respond.
     pub fn ask<T: DeserializeOwned>(&self, op: &str, body: &impl Serialize) -> Result<T, CallError> {
         let root = match self {
             Daemon::Runs(root) => root.clone(),
@@ -111,13 +112,13 @@ impl Daemon {
     }
 }
 
-/// What others lie on: as the daemon says, or as the last one has left it. That one's replicated devices come back with the next one, and what
-/// was written past them would differ from their peers.
+/// Returns the devices that underlie other devices, according to the running daemon or else to the last daemon's saved state. The
+/// next daemon restores the replicated devices, and a write that bypassed them would make them differ from their peers.
 pub fn below(daemon: &Daemon, registered: &[api::Device], root: &Root) -> Below {
     if daemon.runs() {
         return Below::new(registered.iter().filter(|d| d.is_below).map(|d| d.name.clone()).collect());
     }
-    // Who may not read that may not read a disk either.
+    // A user who cannot read this state cannot read a disk either.
     let kept = Kept::load(root).ok().flatten().unwrap_or_default();
     Below::new(kept.minors().flat_map(|minor| kept.below(minor)).collect())
 }
@@ -125,9 +126,9 @@ pub fn below(daemon: &Daemon, registered: &[api::Device], root: &Root) -> Below 
 /// A device of the daemon's registry, read and written through its control socket.
 #[derive(Debug)]
 pub struct Registered {
-    /// What the daemon says of it.
+    /// The daemon's description of the device.
     pub device: api::Device,
-    /// Whose daemon.
+    /// The root directory of the daemon.
     pub root: Root,
 }
 
@@ -183,7 +184,7 @@ impl Device for Registered {
         Ok(())
     }
 
-    /// What the daemon wrote is durable.
+    /// Does nothing, because the daemon's writes are already durable.
     fn flush(&self) -> io::Result<()> {
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The commands of lvm2: `pvs`, `vgcreate`, `lvcreate` and the others, with its options, texts and exit codes.
+//! The lvm2 commands (`pvs`, `vgcreate`, `lvcreate` and the others), with lvm2's options, output and exit codes.
 //!
 //! ```text
 //!   arguments ─▶ options ─▶ Session ─▶ World: devices, groups, what is active
@@ -7,15 +7,16 @@
 //!                                 change: the node daemon, or the devices themselves
 //! ```
 //!
-//! | part | what it is |
+//! | module | purpose |
 //! |---|---|
-//! | [`commands`], [`options`] | the tables of commands and options, from which reading, checks and help follow |
-//! | `session`, `scan`, `world` | what a command knows |
-//! | `locks`, `change` | how it changes something |
+//! | [`commands`], [`options`] | the command and option tables, which drive parsing, validation and help |
+//! | `session`, `scan`, `world` | a command's context and its view of the system |
+//! | `locks`, `change` | locking and committing changes |
 //! | `report` | reports, with a table of fields |
 //! | `pv`, `vg`, `lv`, `misc` | the commands |
 //!
-//! Each is a function from its arguments (the first is the name it was called by) to its exit code; the one binary calls it.
+//! Each command is a function that takes its arguments, starting with the program name, and returns an exit code. The multi-call
+//! binary calls it.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod activate;
@@ -66,12 +67,12 @@ commands! {
     vgcfgbackup vgcfgrestore vgchange vgck vgcreate vgdisplay vgexport vgextend vgimport vgreduce vgremove vgrename vgs vgscan
 }
 
-/// `lvm`
+/// Runs `lvm`.
 pub fn lvm(args: &[OsString]) -> i32 {
     Terminal::run("lvm", args, misc::shell::lvm)
 }
 
-/// `plinth dmsetup`
+/// Runs `plinth dmsetup`.
 pub fn dmsetup(args: &[OsString]) -> i32 {
     Terminal::run("dmsetup", args, misc::dmsetup::run)
 }
@@ -81,7 +82,7 @@ pub fn names() -> impl Iterator<Item = &'static str> {
     commands::COMMANDS.iter().map(|command| command.name)
 }
 
-/// How the files and kernel devices of a machine are opened.
+/// A function that opens a host's files and kernel block devices.
 pub type Open = dyn Fn(&Path) -> io::Result<Arc<dyn Device>>;
 
 /// Runs the command that the first argument names.
@@ -89,7 +90,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     run_on(&clvm_store::open, args, t)
 }
 
-/// The same on devices that somebody else opens.
+/// Runs a command like `run`, but opens devices with `open`.
 pub fn run_on(open: &Open, args: &[String], t: &mut Terminal<'_>) -> i32 {
     let Some(command) = commands::find(&args[0]) else {
         t.complain("  No such command.  Try 'lvm help'.\n");
@@ -119,14 +120,14 @@ pub fn run_on(open: &Open, args: &[String], t: &mut Terminal<'_>) -> i32 {
     match done {
         Ok(()) => 0,
         Err(Fail { code, lines }) => {
-            // Of settings that could not be read: nobody has said them.
+            // Errors from reading the settings have not been printed yet.
             lines.iter().for_each(|line| t.complain(&format!("  {line}\n")));
             code
         }
     }
 }
 
-/// `lvm systemid` and `lvm tags`: a line about the machine, by its settings.
+/// Implements `lvm systemid` and `lvm tags`, which print one line derived from the host's settings.
 fn of_machine(args: &[String], t: &mut Terminal<'_>, line: fn(&Session<'_, '_>) -> String) -> i32 {
     let Some(command) = commands::find("vgs") else { return 5 };
     let Some(given) = options::read(command, args, t) else { return 3 };

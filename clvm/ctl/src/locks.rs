@@ -1,6 +1,6 @@
-//! The locks that a command takes before it writes: files on this machine, then locks of the cluster.
+//! The locks that a command takes before it writes: first local lock files, then cluster locks.
 //!
-//! The global lock protects PVs without a group and the names of groups. It is always taken before the lock of a group.
+//! The global lock protects orphan PVs and VG names. It is always taken before a VG lock.
 
 use std::time::{Duration, Instant};
 
@@ -20,17 +20,17 @@ use crate::lost;
 use crate::session::{Done, Fail, Session};
 use crate::world::World;
 
-/// A node that may not act for longer has lost its quorum.
+/// A node that is suspended for longer than this has lost quorum.
 const SUSPENDED_MAX: Duration = Duration::from_secs(5);
-/// After which time it is said who is waited for.
+/// How long to wait for a lock before reporting its holder.
 const SILENT: Duration = Duration::from_secs(3);
-/// How long a node may take to come to a lockspace.
+/// The timeout for joining a lockspace.
 const JOIN: Duration = Duration::from_secs(60);
 
-/// Locks of this command; free once it is dropped.
+/// The locks that this command holds. They are released on drop.
 #[derive(Default)]
 pub struct Locks {
-    /// In the order in which they were taken.
+    /// The lock files, in the order in which they were taken.
     _local: Vec<lock::Lock>,
     cluster: Vec<(base::Root, GivesUp, Sign)>,
 }
@@ -38,17 +38,17 @@ pub struct Locks {
 impl Drop for Locks {
     fn drop(&mut self) {
         for (root, gives, _) in &self.cluster {
-            // The daemon frees what a process has left behind.
+            // If this fails, the daemon releases the lock when the process exits.
             let _: Result<serde_json::Value, _> = tool::ask(root, ha_locks::api::UNLOCK, gives, tool::QUICK);
         }
     }
 }
 
-/// How long a pool in use may take to do what the last command had it do, and what to wait between two looks at it.
+/// How long to wait for an active thin pool to process the previous command's messages, and the poll interval.
 const TOLD: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(25);
 
-/// Whether the daemon is about to note that a pool has done something.
+/// Whether an active thin pool has pending messages, which the daemon is about to remove from the metadata.
 fn is_told(world: &World, group: &VolumeGroup) -> bool {
     let is_waiting = |lv: &LogicalVolume| {
         lv.segments
@@ -66,7 +66,7 @@ fn is_told(world: &World, group: &VolumeGroup) -> bool {
     group.lvs.iter().any(|lv| is_waiting(lv) && is_active(lv))
 }
 
-/// What the node says of its cluster, as far as it matters here.
+/// The part of the node's cluster status that locking needs.
 #[derive(Deserialize)]
 struct Cluster {
     quorum: Quorum,
@@ -78,16 +78,16 @@ struct Quorum {
     why: String,
 }
 
-/// A lock in a cluster.
+/// A cluster-wide lock.
 struct ClusterLock {
     /// For messages: `VG data`.
     subject: String,
     at: About,
-    /// What a change takes.
+    /// The mode that a change requires.
     mode: Mode,
 }
 
-/// As clvmd has them, or lvmlockd.
+/// Returns the VG's cluster lock, named as clvmd or lvmlockd would name it.
 fn cluster_lock(group: &VolumeGroup) -> Option<ClusterLock> {
     let lock = |lockspace: String, name: String, mode| {
         Some(ClusterLock { subject: format!("VG {}", group.name), at: About { lockspace, name }, mode })
@@ -98,7 +98,7 @@ fn cluster_lock(group: &VolumeGroup) -> Option<ClusterLock> {
     lock(lockspace(group)?, "VGLK".to_owned(), Mode::Ex)
 }
 
-/// The lockspace that a shared group has for itself.
+/// Returns the dedicated lockspace of a shared VG.
 pub fn lockspace(group: &VolumeGroup) -> Option<String> {
     (group.lock_type.as_deref() == Some("dlm")).then(|| format!("lvm_{}", group.name))
 }
@@ -110,8 +110,8 @@ impl Session<'_, '_> {
         is_locking.then(|| self.configured_timeout())
     }
 
-    /// How long to wait for a lock of the cluster. A member with quorum takes those even with `--nolocking`, because other nodes rely on
-    /// them. Without quorum or a cluster, that option still lets an operator recover a shared group.
+    /// How long to wait for a cluster lock. A member with quorum takes cluster locks even with `--nolocking`, because other nodes
+    /// rely on them. Without quorum or a cluster, that option still lets an operator recover a shared VG.
     fn cluster_lock_timeout(&self) -> Option<Duration> {
         let is_quorate = || {
             let cluster = self.t.ask::<Cluster>("cluster.status", &(), tool::QUICK);
@@ -124,10 +124,10 @@ impl Session<'_, '_> {
         if self.conf.is_on("global/wait_for_locks") { lock::LIMIT } else { Duration::ZERO }
     }
 
-    /// Takes the global lock; on a member of a cluster also as lvmlockd's `GLLK`.
+    /// Takes the global lock. On a cluster member, also takes lvmlockd's `GLLK`.
     ///
     /// # Errors
-    /// Another command holds it, lvm.conf allows no changes, or the command needs the cluster and there is no quorum.
+    /// Another command holds the lock, lvm.conf allows no changes, or the command needs the cluster and there is no quorum.
     pub fn lock_global(&mut self) -> Done<Locks> {
         if let Some(why) = self.read_only_setting().filter(|_| !self.is_test()) {
             return Err(Fail::failed(format!("Cannot change PVs or volume groups: {why}.")));
@@ -142,7 +142,7 @@ impl Session<'_, '_> {
             Err(e @ (CallError::TimedOut { .. } | CallError::Broken { .. })) => {
                 return Err(Fail::failed(format!("Cannot take the global lock: {e}")));
             }
-            // No daemon runs, or its node is in no cluster.
+            // No daemon is running, or the node is not in a cluster.
             Err(_) => return Ok(locks),
         };
         if !quorum.quorate && !self.needs_cluster() {
@@ -208,18 +208,19 @@ impl Session<'_, '_> {
         }
     }
 
-    /// Locks groups that are to be changed, and looks at what is there.
+    /// Locks the VGs that the command will change, and scans the devices.
     ///
     /// # Errors
-    /// Somebody else has one of them.
+    /// Another command holds one of the locks.
     pub fn begin(&mut self, groups: &[&str]) -> Done<(Locks, World)> {
         self.end_talk();
         let (is_locked, limit) = self.lock_timeout().map_or((false, Duration::ZERO), |limit| (true, limit));
         let mut paths: Vec<_> = groups.iter().map(|group| lock::path(&self.conf, group)).collect();
-        // In one order, so that two commands never wait for each other.
+        // Lock in a fixed order to avoid deadlocks between commands.
         paths.sort_unstable();
         paths.dedup();
-        // Only they need what a pool was to do first: an origin stays until its snapshots are there.
+        // Only these commands must wait for a pool's pending messages: an origin must remain until its snapshots have been
+        // created.
         let has_to_wait = ["lvremove", "lvconvert"].contains(&self.command.name);
         let until = Instant::now() + TOLD;
         let (mut locks, mut world) = loop {
@@ -235,7 +236,7 @@ impl Session<'_, '_> {
             if !is_busy || !has_to_wait || Instant::now() > until {
                 break (locks, world);
             }
-            // The daemon needs the lock for that.
+            // The daemon needs the lock to remove the messages.
             drop(locks);
             std::thread::sleep(PAUSE);
         };
@@ -244,7 +245,7 @@ impl Session<'_, '_> {
             .flat_map(|name| world.looked.named(name))
             .filter_map(|found| cluster_lock(&found.group))
             .collect();
-        // What a node gives up is in nobody's way, and it has to be able to stop without quorum.
+        // A local deactivation affects no other node, and a node must be able to stop without quorum.
         let is_local = |found: &Group| self.given.value("activate") == Some("ln") || is_by_node(&found.group);
         let is_leaving =
             lost::is_leaving(self) && groups.iter().flat_map(|name| world.looked.named(name)).all(is_local);
@@ -256,7 +257,7 @@ impl Session<'_, '_> {
                 let (gives, sign) = self.lock_in_cluster(&lock, limit)?;
                 locks.cluster.push((self.t.root.clone(), gives, sign));
             }
-            // Another node may have changed the group in between.
+            // Another node may have changed the VG before the lock was granted.
             world = self.look()?;
         }
         if let Some(selected) = self.selected.take() {
@@ -265,7 +266,7 @@ impl Session<'_, '_> {
         Ok((locks, world))
     }
 
-    /// Takes a lock of the cluster. Each change of members suspends a node for a moment, which is waited for.
+    /// Takes a cluster lock. Waits out the brief suspension that each membership change causes.
     fn lock_in_cluster(&mut self, lock: &ClusterLock, limit: Duration) -> Done<(GivesUp, Sign)> {
         let ClusterLock { subject, at, mode } = lock;
         let failed = |why: &dyn std::fmt::Display| Fail::failed(format!("Cannot lock {subject}: {why}"));
@@ -292,7 +293,7 @@ impl Session<'_, '_> {
                     }
                     continue;
                 }
-                // The others cannot say what they have before there is quorum.
+                // The other nodes cannot report their locks until there is quorum.
                 Ok(Round::Joins(why)) => match self.lacks_quorum() {
                     Some(why) => (why, SUSPENDED_MAX),
                     None => (why, JOIN),
@@ -309,13 +310,14 @@ impl Session<'_, '_> {
         }
     }
 
-    /// The same where that has lasted longer than a change of members does: nobody waits for it.
+    /// Returns why there is no quorum, if the node has been suspended for longer than a membership change takes. Commands do not
+    /// wait in that case.
     pub fn lost_quorum(&self) -> Option<String> {
         let suspended: Option<u64> = self.t.ask(api::SUSPENDED, &(), tool::QUICK).ok()?;
         suspended.filter(|ms| Duration::from_millis(*ms) >= SUSPENDED_MAX).and_then(|_| self.lacks_quorum())
     }
 
-    /// Whether `global/locking_type` lets groups be changed.
+    /// Checks that `global/locking_type` allows the VG to be changed.
     pub fn check_locking(&mut self, group: &VolumeGroup) -> Done {
         let refused = |why: &str| Err(Fail::failed(format!("Cannot change VG {}: {why}.", group.name)));
         if let Some(why) = self.read_only_setting() {
@@ -339,17 +341,17 @@ impl Session<'_, '_> {
         }
     }
 
-    /// Why this side of the cluster may not go on.
+    /// Returns why this partition has no quorum, or `None` if it has quorum.
     fn lacks_quorum(&self) -> Option<String> {
         let cluster: Cluster = self.t.ask("cluster.status", &(), tool::QUICK).ok()?;
         (!cluster.quorum.quorate).then(|| format!("no quorum: {}", cluster.quorum.why))
     }
 
-    /// Who has a lock that was not to be had.
+    /// Describes the holder of a lock that could not be acquired.
     fn in_use(&self, at: &About, limit: Duration) -> String {
         let why: Result<Why, CallError> = self.t.ask(ha_locks::api::WHY, at, tool::QUICK);
         let waited = if limit.is_zero() { String::new() } else { format!("; waited {} s", limit.as_secs()) };
-        // Who had it may have given it up since.
+        // The holder may have released the lock in the meantime.
         format!("in use on {}{waited}", Party::first_of(&why.map(|why| why.holders).unwrap_or_default()))
     }
 }

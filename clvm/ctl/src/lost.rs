@@ -1,4 +1,4 @@
-//! Volumes in use here whose group this machine does not find any more, or may not look at: whoever wants them out of use gets that all the same.
+//! Deactivates locally active volumes whose VG this host can no longer find or is not allowed to access.
 
 use clvm_engine::api::{self, Deactivate};
 use control::{CallError, Failure};
@@ -7,7 +7,7 @@ use crate::activate::Wanted;
 use crate::daemon::CHANGE;
 use crate::session::{Done, Fail, Session};
 
-/// Whether a command takes volumes out of use, and does nothing else.
+/// Whether the command only deactivates volumes.
 pub fn is_leaving(session: &Session<'_, '_>) -> bool {
     let changes = match session.command.name {
         "vgchange" => crate::vg::change::has_changes(&session.given),
@@ -17,7 +17,7 @@ pub fn is_leaving(session: &Session<'_, '_>) -> bool {
     !changes && Wanted::of(session) == Some(Wanted::Inactive) && !session.is_test()
 }
 
-/// Takes the volumes of a group out of use, or one of them, where the node daemon has any. Otherwise there is nothing to tell.
+/// Deactivates all volumes of a VG, or only `lv`. Returns `None` if the node daemon has no such volume.
 pub fn leave(session: &mut Session<'_, '_>, group: &str, lv: Option<&str>) -> Option<Done> {
     if !is_leaving(session) {
         return None;

@@ -8,7 +8,7 @@ use crate::options::Given;
 use crate::session::{Done, Fail, Session};
 use crate::world::World;
 
-/// Options that change the text.
+/// Options that change the metadata.
 const CHANGES: [&str; 18] = [
     "contiguous",
     "permission",
@@ -29,10 +29,10 @@ const CHANGES: [&str; 18] = [
     "minrecoveryrate",
     "maxrecoveryrate",
 ];
-/// Options that do something else.
+/// Options that act without changing the metadata.
 const OTHERS: [&str; 4] = ["activate", "refresh", "poll", "monitor"];
 
-/// Whether the text of a group is to change.
+/// Whether the options change the VG's metadata.
 pub fn has_changes(given: &Given) -> bool {
     given.has_any(&CHANGES)
 }
@@ -69,7 +69,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     })
 }
 
-/// Changes all of them in one step. What cannot be changed is said, and left.
+/// Changes all the LVs in one commit. An LV that cannot be changed is reported and skipped.
 fn change(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, lvs: &[String]) -> Done {
     let (mut next, mut changed, mut done) = (group.clone(), Vec::new(), Ok(()));
     for lv in lvs {
@@ -93,7 +93,7 @@ fn one(session: &Session<'_, '_>, group: &VolumeGroup, name: &str) -> Done<Volum
     let tags = |name: &str| {
         given.values(name).into_iter().map(|tag| tag.trim_start_matches('@')).collect::<Vec<_>>()
     };
-    // Also without tags: whether the group may be changed at all.
+    // Call this even without tags, because it checks that the VG may be changed.
     let mut next = clvm_volume::group::tag_lv(group, name, &tags("addtag"), &tags("deltag"))?;
     let path = format!("{}/{name}", group.name);
     let Some(lv) = next.lv_mut(name) else { return Err(Fail::said(5)) };
@@ -168,7 +168,7 @@ fn one(session: &Session<'_, '_>, group: &VolumeGroup, name: &str) -> Done<Volum
     Ok(next)
 }
 
-/// Whether an LV of its kind has what the options change.
+/// Checks that the options apply to this type of LV.
 fn check_kind(given: &Given, group: &VolumeGroup, lv: &LogicalVolume) -> Done {
     let path = format!("{}/{}", group.name, lv.name);
     if lv.flags.has(&Flags::LOCKED) && !given.has_any(&["addtag", "deltag"]) {

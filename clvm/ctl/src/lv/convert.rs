@@ -1,4 +1,4 @@
-//! `lvconvert`: images that come and go, and snapshots that go back to their origin.
+//! `lvconvert`: adds and removes raid1 images, and merges snapshots into their origins.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ use crate::options::{Signed, number};
 use crate::session::{Done, Fail, Session};
 use crate::world::World;
 
-/// Between two looks at a merge.
+/// The interval at which a merge is polled.
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// `lvconvert`
@@ -105,7 +105,7 @@ fn images(session: &mut Session<'_, '_>, asked: Option<(Signed, u32)>) -> Done {
     Ok(())
 }
 
-/// The group with what the node daemon knows about the images of an active raid.
+/// Returns the VG, updated with the node daemon's knowledge of which images of an active raid1 are current.
 fn with_live_state(world: &World, group: &VolumeGroup, name: &str) -> VolumeGroup {
     let Some(active) = group.lv(name).and_then(|lv| world.states.active(lv)) else { return group.clone() };
     let is_healthy = active.sync == Some(base::share::WHOLE) && active.trouble.is_none();
@@ -170,7 +170,7 @@ fn without_images(
     }
 }
 
-/// `--repair`
+/// Implements `--repair`.
 fn repaired(session: &mut Session<'_, '_>) -> Done {
     let operands = session.given.operands.clone();
     let (group, name) = super::one(session, &operands[0])?;
@@ -213,14 +213,14 @@ fn kind(images: u32) -> &'static str {
     if images == 0 { "linear" } else { "raid1" }
 }
 
-/// `--merge`
+/// Implements `--merge`.
 fn merge(session: &mut Session<'_, '_>) -> Done {
     super::each(session, false, |session, name, lvs| {
         for lv in lvs {
             let (locks, world) = session.begin(&[name])?;
             let group = session.group(&world, name)?;
             merge_one(session, &world, group, lv)?;
-            // The daemon needs them to end it.
+            // The daemon needs the locks to complete the merge.
             drop(locks);
             let origin = of_store(group, lv).and_then(|snapshot| group.lv(&snapshot.origin));
             let is_watched = !session.given.has("background") && !session.is_test();
@@ -233,7 +233,8 @@ fn merge(session: &mut Session<'_, '_>) -> Done {
     })
 }
 
-/// Says how far a merge is, until it is over: programs use the snapshot's name and extents again right after.
+/// Reports a merge's progress until it completes. The command waits because programs reuse the snapshot's name and extents
+/// immediately afterwards.
 fn watch(session: &mut Session<'_, '_>, group: &str, store: &str, origin: &str) -> Done {
     let interval = Duration::from_secs(session.given.number("interval").unwrap_or(15).max(1).into());
     let path = format!("{group}/{origin}");
@@ -283,7 +284,7 @@ fn merge_one(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, 
     Ok(())
 }
 
-/// A snapshot in a pool is as good as its origin: it takes its place at once, while nobody uses either of them.
+/// Merges a thin snapshot. It needs no copying and replaces its origin immediately. Neither volume may be in use.
 fn replace(
     session: &mut Session<'_, '_>,
     world: &World,
