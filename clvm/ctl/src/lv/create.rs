@@ -17,7 +17,7 @@ use crate::options;
 use crate::session::{Done, Fail, Session};
 use crate::world::World;
 
-/// Types that lvm2 knows; those that are made here come first.
+/// The segment types that lvm2 knows. The types that Plinth can create come first.
 pub const TYPES: [&str; 37] = [
     "linear",
     "striped",
@@ -57,20 +57,20 @@ pub const TYPES: [&str; 37] = [
     "raid",
     "free",
 ];
-/// So many of them are.
+/// The number of leading entries in `TYPES` that Plinth can create.
 pub const MADE: usize = 8;
 
-/// What is to be made, and of what.
+/// The volume that the command line asks for.
 struct Wish {
     kind: VolumeKind,
     group: String,
-    /// `None`: lvol and a number.
+    /// If `None`, the name is `lvol` followed by a number.
     name: Option<String>,
-    /// Of a snapshot.
+    /// The origin, for a snapshot.
     origin: Option<String>,
-    /// Of a thin volume.
+    /// The pool, for a thin volume.
     pool: Option<String>,
-    /// PVs.
+    /// The PVs to allocate from.
     pvs: Vec<String>,
 }
 
@@ -116,7 +116,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     Ok(())
 }
 
-/// A snapshot without a size goes into the pool of its origin.
+/// Returns the origin's pool, in which a snapshot without a size is created.
 fn pool_of_origin(session: &Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done<String> {
     let origin =
         wish.origin.as_deref().ok_or_else(|| session.usage("Please specify an origin volume, or a size."))?;
@@ -155,7 +155,7 @@ fn to_wipe(session: &Session<'_, '_>, is_active: bool) -> Done<Wipe> {
     Ok(Wipe::default())
 }
 
-/// Runs `plan` with `--alloc` as the policy of the group, for planners that have no policy of their own.
+/// Runs `plan` with `--alloc` as the VG's allocation policy, for planners that take no policy of their own.
 pub fn with_policy(
     session: &mut Session<'_, '_>,
     group: &VolumeGroup,
@@ -167,7 +167,7 @@ pub fn with_policy(
     Ok(VolumeGroup { allocation: group.allocation, ..next })
 }
 
-/// Activates a new volume and wipes its start. Where that fails, the volume is not left behind.
+/// Activates a new volume and wipes its start. Removes the volume again if either step fails.
 fn finish(session: &mut Session<'_, '_>, world: &World, group: &str, name: &str, to_wipe: Wipe) -> Done {
     let group = session.group(world, group)?;
     let names = [name.to_owned()];
@@ -203,7 +203,7 @@ fn wish(session: &mut Session<'_, '_>) -> Done<Wish> {
     let is_whole = has_size || given.has("virtualsize") || kind == VolumeKind::ThinSnapshot;
     let name = given.value("name").map(str::to_owned);
     let named = name.as_deref().map(split).transpose()?;
-    // The group may stand before the name, or before the pool.
+    // The VG may be given as a prefix of the name or of the pool.
     let others = [name.as_deref(), given.value("thinpool")];
     let with_group = others.into_iter().flatten().find(|other| other.contains('/')).map(str::to_owned);
     let Some(first) = operands.first().cloned().or(with_group) else {
@@ -213,7 +213,7 @@ fn wish(session: &mut Session<'_, '_>) -> Done<Wish> {
         return Err(session.syntax());
     }
     let (group, lv) = split(&first)?;
-    // `-n VG/LV` names both.
+    // `-n VG/LV` names both the VG and the LV.
     let lv = lv.filter(|_| !operands.is_empty());
     let name = match named {
         Some((other, Some(_))) if other != group => {
@@ -254,7 +254,7 @@ fn wish(session: &mut Session<'_, '_>) -> Done<Wish> {
     Ok(wish)
 }
 
-/// What can be seen without looking at the group, with lvm2's exit code for bad arguments.
+/// Runs the checks that do not need the VG. They fail with lvm2's exit code for invalid arguments.
 fn check(session: &mut Session<'_, '_>, wish: &Wish) -> Done {
     let given = session.given.clone();
     if given.has("size") && given.has("extents") {
@@ -315,7 +315,7 @@ pub fn check_minor(session: &Session<'_, '_>) -> Done {
     Ok(())
 }
 
-/// What `-L` and `-l` say.
+/// Returns the size that `-L` or `-l` specifies.
 fn amount(session: &Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done<Amount> {
     if let Some(sectors) = session.given.sectors("size", 'm') {
         return Ok(Amount::Sectors(sectors));
@@ -331,7 +331,7 @@ fn amount(session: &Session<'_, '_>, group: &VolumeGroup, wish: &Wish) -> Done<A
             let origin = crate::chosen::lv(group, wish.origin.as_deref().unwrap_or_default())?.extents();
             let part = u32::try_from((u64::from(origin) * u64::from(asked.number)).div_ceil(100))
                 .unwrap_or(u32::MAX);
-            // Room for what names the blocks, too.
+            // Add space for the exception table.
             let most = snapshot::store_extents_max(group, origin, chunk(session, snapshot::CHUNK_SIZE));
             Amount::Extents(most.saturating_sub(origin).saturating_add(part))
         }
@@ -476,7 +476,7 @@ fn is_pool(lv: &LogicalVolume) -> bool {
     lv.segments.first().is_some_and(|segment| segment.type_name() == "thin-pool")
 }
 
-/// The name of what users see as the new volume.
+/// Returns the name of the new user-visible volume.
 fn made(old: &VolumeGroup, next: &VolumeGroup, wish: &Wish) -> String {
     let visible = next.visible();
     let mut new =
@@ -485,14 +485,14 @@ fn made(old: &VolumeGroup, next: &VolumeGroup, wish: &Wish) -> String {
     found.map_or_else(|| wish.name.clone().unwrap_or_default(), |(lv, _)| lv.name.clone())
 }
 
-/// Whether the volume is one of those that are usually not activated.
+/// Whether the new volume gets the activation skip flag.
 fn is_skipped(session: &Session<'_, '_>, wish: &Wish) -> bool {
     let is_thin_snapshot = wish.kind == VolumeKind::ThinSnapshot;
     let usual = is_thin_snapshot && session.conf.is_on("activation/auto_set_activation_skip");
     session.given.is_yes("setactivationskip").unwrap_or(usual)
 }
 
-/// What an LV can be said to be, whatever it is made of.
+/// Applies the options that are common to all LV types.
 fn with_options(
     session: &mut Session<'_, '_>,
     mut next: VolumeGroup,
@@ -527,10 +527,10 @@ fn with_options(
     Ok(next)
 }
 
-/// `auto`, `none`, or a number of sectors.
+/// Parses `--readahead`: `auto`, `none`, or a number of sectors.
 ///
 /// # Errors
-/// It is none of these.
+/// The value is invalid.
 pub fn read_ahead(text: Option<&str>) -> Done<Option<i64>> {
     match text {
         None | Some("auto") => Ok(None),

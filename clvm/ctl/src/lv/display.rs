@@ -44,7 +44,7 @@ fn colons(session: &mut Session<'_, '_>, row: &Row<'_>) {
     ));
 }
 
-/// The lines of an LV, as `vgdisplay -v` has them, too.
+/// Prints the full description of an LV. `vgdisplay -v` uses it too.
 pub fn full(session: &mut Session<'_, '_>, row: &Row<'_>) {
     let (Some(view), Some(lv)) = (row.view, row.lv()) else { return };
     let style = session.style();

@@ -1,4 +1,5 @@
-//! `--resizefs`: the file system of a volume goes with it, by its own programs on the volume's block device.
+//! `--resizefs`: resizes the file system along with its volume, by running the file system's own tools on the volume's block
+//! device.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 use crate::session::{Done, Fail, Session};
 use crate::world::World;
 
-/// How long the kernel may take to hear of a volume's new size.
+/// How long to wait for the kernel to see a volume's new size.
 const GROWN: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -29,22 +30,22 @@ struct Attachment {
     path: PathBuf,
 }
 
-/// The file system of an active volume. Dropped, its block device goes if it was made for this.
+/// The file system on an active volume. If the block device was attached for the resize, dropping this detaches it.
 pub struct FileSystem {
     kind: Kind,
-    /// The device of the volume, and that of the machine.
+    /// The volume's device name in the daemon. `device` is the path of its kernel block device.
     name: String,
     device: PathBuf,
-    /// Where it is mounted.
+    /// The mount point.
     mounted: Option<PathBuf>,
-    /// Without the check before.
+    /// Skip the file system check before resizing.
     is_unchecked: bool,
     made_for: Option<base::Root>,
     /// Kept until the file system's tools have finished.
     exclusive: Option<Exclusive>,
 }
 
-/// A volume of a shared group that only this node may activate. Dropping it restores shared activation.
+/// Exclusive activation of a volume in a shared VG. Dropping it restores shared activation.
 struct Exclusive {
     root: base::Root,
     restore: Option<Activate>,
@@ -67,7 +68,7 @@ impl Exclusive {
 impl Drop for Exclusive {
     fn drop(&mut self) {
         if let Some(request) = &self.restore {
-            // If this fails, the volume stays exclusive, and a node that activates it is told who has it.
+            // If this fails, the volume stays exclusive, and a node that tries to activate it is told which node has it.
             let _: Result<Value, _> = tool::ask(&self.root, api::ACTIVATE, request, tool::SLOW);
         }
     }
@@ -76,7 +77,7 @@ impl Drop for Exclusive {
 impl Drop for FileSystem {
     fn drop(&mut self) {
         if let Some(root) = &self.made_for {
-            // What stays attached is shown by `plinth status`.
+            // If this fails, `plinth status` shows the leftover attachment.
             let _: Result<Value, _> = tool::ask(root, "detach", &json!({ "name": self.name }), tool::SLOW);
         }
     }
@@ -86,7 +87,7 @@ fn failed(what: &str, why: impl Display) -> Fail {
     Fail::failed(format!("{what}: {why}"))
 }
 
-/// Runs a program that talks to the user itself. `good`: exit codes that mean success.
+/// Runs a program whose output goes directly to the user. `good` lists the exit codes that mean success.
 fn run(program: &str, arguments: &[&str], good: &[i32]) -> Done {
     let status = Command::new(program).args(arguments).stdin(Stdio::null()).status();
     match status {
@@ -96,7 +97,7 @@ fn run(program: &str, arguments: &[&str], good: &[i32]) -> Done {
     }
 }
 
-/// What blkid(8) says of a device.
+/// Detects the file system type with blkid(8).
 fn kind(device: &Path, path: &str) -> Done<Kind> {
     let found = Command::new("blkid").args(["-p", "-o", "value", "-s", "TYPE"]).arg(device).output();
     let found = found.map_err(|e| failed("blkid", e))?;
@@ -110,7 +111,7 @@ fn kind(device: &Path, path: &str) -> Done<Kind> {
     }
 }
 
-/// Where a device is mounted, by proc_pid_mounts(5).
+/// Finds a device's mount point in text in proc_pid_mounts(5) format.
 fn mounted(mounts: &str, device: &Path) -> Option<PathBuf> {
     let line =
         mounts.lines().find(|line| line.split(' ').next().is_some_and(|of| Path::new(of) == device))?;
@@ -119,10 +120,10 @@ fn mounted(mounts: &str, device: &Path) -> Option<PathBuf> {
 }
 
 impl FileSystem {
-    /// That of a volume, which gets a block device if it has none.
+    /// Finds the file system on a volume. Attaches the volume as a block device if necessary.
     ///
     /// # Errors
-    /// There is none that could be resized, or the volume is not active.
+    /// The volume has no resizable file system, or is not active.
     pub fn of(
         session: &Session<'_, '_>,
         world: &World,
@@ -154,7 +155,7 @@ impl FileSystem {
             made_for: is_made.then(|| t.root.clone()),
             exclusive: None,
         };
-        // e2fsck and an offline resize need the volume for themselves. An attachment that existed is one user.
+        // e2fsck and an offline resize need exclusive use of the volume. An existing attachment counts as one user.
         let users = world.states.active(lv).map_or(&[][..], |active| &active.users[..]);
         if found.mounted.is_none() && users.len() > usize::from(!is_made) {
             return Err(Fail::failed(format!(
@@ -187,19 +188,19 @@ impl FileSystem {
         self.device.to_str().unwrap_or_default()
     }
 
-    /// ext needs it before its size changes, unless it is mounted.
+    /// Runs e2fsck, which an unmounted ext file system needs before a resize.
     fn check(&self) -> Done {
         if self.is_unchecked || self.mounted.is_some() {
             return Ok(());
         }
-        // 1: errors were corrected.
+        // Exit code 1 means that errors were corrected.
         run("e2fsck", &["-f", "-p", self.device()], &[0, 1])
     }
 
-    /// Whether it can be made smaller: asked before anything is changed.
+    /// Checks that the file system can shrink. Call this before changing anything.
     ///
     /// # Errors
-    /// Not this one, or not now.
+    /// The file system is XFS, or is mounted.
     pub fn check_shrinks(&self) -> Done {
         match (self.kind, &self.mounted) {
             (Kind::Xfs, _) => Err(Fail::failed(format!("{}: XFS cannot be made smaller.", self.name))),
@@ -214,20 +215,20 @@ impl FileSystem {
         }
     }
 
-    /// Makes it so small that so many sectors are enough.
+    /// Shrinks the file system to fit in `sectors`.
     ///
     /// # Errors
-    /// It has more than that.
+    /// Its contents do not fit.
     pub fn shrink(&self, sectors: u64) -> Done {
         self.check_shrinks()?;
         self.check()?;
         run("resize2fs", &[self.device(), &format!("{}K", sectors / 2)], &[0])
     }
 
-    /// Fills the volume, which has so many sectors now.
+    /// Grows the file system to fill the volume, whose new size is `sectors`.
     ///
     /// # Errors
-    /// The volume is larger, and its file system is not.
+    /// The volume has grown, but its file system has not.
     pub fn grow(&self, sectors: u64) -> Done {
         self.wait_for(sectors)?;
         match (self.kind, &self.mounted) {
@@ -240,7 +241,7 @@ impl FileSystem {
         }
     }
 
-    /// XFS grows only where it is mounted.
+    /// Mounts an XFS file system temporarily, because XFS can grow only while mounted.
     fn grow_unmounted(&self) -> Done {
         let folder = std::env::temp_dir().join(format!("plinth-resize.{}", std::process::id()));
         std::fs::create_dir(&folder).map_err(|e| failed(&folder.display().to_string(), e))?;
@@ -249,12 +250,12 @@ impl FileSystem {
             let grown = run("xfs_growfs", &[at], &[0]);
             run("umount", &[at], &[0]).and(grown)
         });
-        // One that is still mounted stays.
+        // This fails, leaving the directory, if the file system is still mounted.
         let _ = std::fs::remove_dir(&folder);
         done
     }
 
-    /// The block device follows the volume a moment later.
+    /// Waits for the block device to reach the volume's new size, which takes a moment.
     fn wait_for(&self, sectors: u64) -> Done {
         let size =
             Path::new("/sys/class/block").join(self.device.file_name().unwrap_or_default()).join("size");

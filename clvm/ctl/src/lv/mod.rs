@@ -21,10 +21,10 @@ use crate::report::{self, Kind};
 use crate::session::{Done, Fail, Session};
 use crate::world::{View, World};
 
-/// Names of groups, each with those of some of its LVs.
+/// VG names, each with the names of some of its LVs.
 type Named = Vec<(String, Vec<String>)>;
 
-/// The LVs that the operands and `--select` mean: the names of each group with those of its LVs, and what was not found.
+/// Resolves the operands and `--select` to LV names, grouped by VG. The second value is an error if an operand was not found.
 pub fn names(session: &mut Session<'_, '_>, world: &World, has_hidden: bool) -> Done<(Named, Done)> {
     let views: Vec<View<'_>> = session.views(world);
     let Chosen { found, done } = lvs(session, &views, has_hidden);
@@ -42,7 +42,7 @@ pub fn names(session: &mut Session<'_, '_>, world: &World, has_hidden: bool) -> 
     Ok((all, done))
 }
 
-/// Does something with the LVs of each group that is meant; what fails does not keep the others.
+/// Calls `change` for each VG with its selected LVs. A failure in one VG does not stop the others.
 pub fn each(
     session: &mut Session<'_, '_>,
     has_hidden: bool,
@@ -60,10 +60,10 @@ pub fn each(
     done
 }
 
-/// The one LV that an operand names.
+/// Parses an operand that must name one LV.
 ///
 /// # Errors
-/// It names a group alone.
+/// The operand names only a VG.
 pub fn one(session: &Session<'_, '_>, operand: &str) -> Done<(String, String)> {
     match split(operand)? {
         (group, Some(lv)) if !lv.is_empty() => Ok((group, lv)),

@@ -1,4 +1,4 @@
-//! `--minrecoveryrate` and `--maxrecoveryrate`: how fast the images of a raid get what they lack, in KiB a second. 0: as usual.
+//! `--minrecoveryrate` and `--maxrecoveryrate`: limits on the resync rate of raid images, in KiB/s. 0 selects the default.
 
 use clvm_metadata::LogicalVolume;
 use clvm_metadata::vg::SegmentKind;
@@ -6,10 +6,10 @@ use clvm_metadata::vg::SegmentKind;
 use crate::options::Given;
 use crate::session::{Done, Fail};
 
-/// Gives them to an LV, where they are given. `path` names it.
+/// Applies the rates to an LV, if they were given. `path` names the LV in messages.
 ///
 /// # Errors
-/// It is no raid, or they contradict each other.
+/// The LV is not a raid, or the minimum exceeds the maximum.
 pub fn set(given: &Given, lv: &mut LogicalVolume, path: &str) -> Done {
     let rate = |name: &str| {
         let sectors = given.sectors(name, 'k');

@@ -9,13 +9,13 @@ use crate::change::check_kernel;
 use crate::session::{Done, Fail, Session};
 use crate::world::World;
 
-/// What is left of a group, and what went.
+/// A planned removal of LVs.
 pub struct Taken {
-    /// The group without them.
+    /// The VG without the removed LVs.
     pub next: VolumeGroup,
-    /// LVs that are to be removed, in the order in which they go.
+    /// The LVs to remove, in order of removal.
     pub gone: Vec<String>,
-    /// Those of them that are in use.
+    /// The LVs to remove that are active.
     pub active: Vec<String>,
 }
 
@@ -51,14 +51,14 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     })
 }
 
-/// Whether the user wants that: what is in use is asked for, and so are the volumes of a pool.
+/// Refuses an LV that is in use. Asks for confirmation if the LV is active or has dependent volumes.
 fn is_sure(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, name: &str) -> Done {
     let lv = crate::chosen::lv(group, name)?;
     let is_forced = session.given.has("force");
     let path = format!("{}/{name}", group.name);
     let dependents = dependents(group, name);
     let is_pool = matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));
-    // The volumes of a pool go with it: what counts is who uses these.
+    // A pool's volumes are removed with it, so check their users instead of the pool's.
     let used = dependents.iter().filter_map(|name| group.lv(name)).chain((!is_pool).then_some(lv));
     if let Some(active) =
         used.filter_map(|lv| world.states.active(lv)).find(|active| !active.users.is_empty())
@@ -98,10 +98,10 @@ fn is_sure(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, na
     Ok(())
 }
 
-/// Plans to remove LVs with all that depends on them. What cannot be removed is said, and left.
+/// Plans the removal of LVs and all their dependents. An LV that cannot be removed is reported and skipped.
 ///
 /// # Errors
-/// Another program has one of them in use.
+/// Another program has activated one of the LVs.
 pub fn take_all(
     session: &mut Session<'_, '_>,
     world: &World,

@@ -13,7 +13,7 @@ use crate::session::{Done, Fail, Session};
 use crate::units::Units;
 use crate::world::World;
 
-/// Which way an LV may go.
+/// The direction in which a command may resize an LV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
     Up,
@@ -102,9 +102,9 @@ fn run(session: &mut Session<'_, '_>, way: Way) -> Done {
 /// What happens to the file system on the volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FsPolicy {
-    /// A reduction must not cut it off.
+    /// A reduction must not truncate the file system.
     CheckSize,
-    /// It is resized with the volume.
+    /// The file system is resized with the volume.
     Resize,
     /// The user has waived the check.
     Ignore,
@@ -189,7 +189,7 @@ fn plan(
         let asked = wish.extents(session, (group, lv), &choice)?;
         return less(world, group, lv, (wish.sign, asked), extents);
     }
-    // With both sizes, --stripes is about the data of the pool.
+    // If both sizes are given, --stripes applies only to the pool's data.
     let is_second = session.given.has("poolmetadatasize")
         && session.given.has_any(&["size", "extents"])
         && name.ends_with("_tmeta");
@@ -241,12 +241,12 @@ fn check_reduction(
     Err(Fail::failed(format!("Logical volume {path} NOT reduced.")))
 }
 
-/// The extents that count as an LV's size.
+/// Returns the size of an LV in extents. For a pool, this is the size of its data.
 fn sized(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
     extended(group, lv).extents()
 }
 
-/// `--poolmetadatasize` is about the LV with the mappings.
+/// Returns the pool's metadata LV, which `--poolmetadatasize` resizes.
 fn pool_metadata<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> Done<&'g LogicalVolume> {
     let pool = lv.segments.first().and_then(|segment| match &segment.kind {
         SegmentKind::ThinPool(pool) => Some(pool),
@@ -268,7 +268,7 @@ struct Wish {
 }
 
 impl Wish {
-    /// The same in extents.
+    /// Converts the requested amount to extents.
     fn extents(
         &self,
         session: &mut Session<'_, '_>,
@@ -281,7 +281,7 @@ impl Wish {
             share => {
                 let all = session.plan(|occasion| share.new_extents(group, choice, occasion))?;
                 Ok(match lv.segments.first().map(|segment| &segment.kind) {
-                    // A share is that of all images.
+                    // A percentage covers all images together.
                     Some(SegmentKind::Raid(raid)) => (all / raid.legs.len().max(1) as u32).max(1),
                     _ => all,
                 })
@@ -290,7 +290,7 @@ impl Wish {
     }
 }
 
-/// What the options want; nothing where lvm.conf's limits are kept already.
+/// Returns the requested size change, or `None` if `--usepolicies` finds the usage within lvm.conf's threshold.
 fn wish(
     session: &mut Session<'_, '_>,
     world: &World,
@@ -321,7 +321,7 @@ fn wish(
         return Ok(Some(Wish { sign: asked.sign, amount }));
     }
     if !given.has("usepolicies") {
-        // PVs alone: all that is free there.
+        // With only PVs given, use all of their free space.
         return Ok(Some(Wish { sign: Signed::More, amount: Amount::PercentPvs(100) }));
     }
     let is_pool = matches!(lv.segments.first().map(|segment| &segment.kind), Some(SegmentKind::ThinPool(_)));

@@ -1,4 +1,4 @@
-//! `lvchange --resync`: the images of a raid1 are copied anew from the first one.
+//! `lvchange --resync`: copies the first image of a raid1 over the other images.
 
 use clvm_engine::api::Share;
 use clvm_metadata::VolumeGroup;
@@ -9,10 +9,10 @@ use crate::activate::{activate_as, deactivate};
 use crate::session::{Done, Fail, Session};
 use crate::world::World;
 
-/// Does it for one LV, while nobody uses it.
+/// Resyncs one LV, which must not be in use.
 ///
 /// # Errors
-/// It is no raid1, somebody uses it, or its first image may lack data.
+/// The LV is not a raid1, is in use, or its first image may be out of date.
 pub fn run(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, name: &str) -> Done {
     let path = format!("{}/{name}", group.name);
     let lv = crate::chosen::lv(group, name)?;
@@ -44,7 +44,7 @@ pub fn run(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, na
     }
     let names = [name.to_owned()];
     deactivate(session, world, group, &names)?;
-    // An image without a log is a new one.
+    // An image whose log is zeroed is treated as new.
     let logs: Vec<String> = raid.legs.iter().skip(1).filter_map(|leg| leg.metadata.clone()).collect();
     let logs = if session.is_test() { &[] } else { &logs[..] };
     let done = session

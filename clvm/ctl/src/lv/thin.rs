@@ -1,4 +1,4 @@
-//! What lvm2 says of thin pools, as it does where device-mapper runs.
+//! The messages that lvm2 prints about thin pools when device-mapper is available.
 
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::SegmentKind;
@@ -7,10 +7,10 @@ use crate::session::Session;
 use crate::units::Units;
 use crate::world::View;
 
-/// Chunks that a pool can have: so many find their place in the largest metadata, at 64 bytes each.
+/// The maximum number of chunks in a pool: as many as the largest metadata volume can map, at 64 bytes each.
 const CHUNKS_MAX: u64 = 255 * ((1 << 14) - 64) * 4096 / 64;
 
-/// How far a pool of such chunks can grow.
+/// Prints the maximum size of a pool with this chunk size.
 pub fn tell_limit(session: &mut Session<'_, '_>, group: &VolumeGroup, pool: &str) {
     if let Some(SegmentKind::ThinPool(pool)) = kind(group, pool) {
         let units = Units::usual();
@@ -20,7 +20,7 @@ pub fn tell_limit(session: &mut Session<'_, '_>, group: &VolumeGroup, pool: &str
     }
 }
 
-/// Warns where thin volumes could need more than there is, if this LV has to do with any.
+/// Warns about over-provisioning if `lv` is a thin volume or a pool.
 pub fn tell_promises(session: &mut Session<'_, '_>, group: &VolumeGroup, lv: &str) {
     let own = match kind(group, lv) {
         Some(SegmentKind::Thin(thin)) => thin.pool.as_str(),
@@ -29,7 +29,7 @@ pub fn tell_promises(session: &mut Session<'_, '_>, group: &VolumeGroup, lv: &st
     };
     let extent = u64::from(group.extent_size);
     let sectors = |lv: &clvm_metadata::LogicalVolume| u64::from(lv.extents()) * extent;
-    // What a pool has, and what its volumes were promised.
+    // The total size of the selected pools, and the total virtual size of their volumes.
     let sums = |is_meant: &dyn Fn(&str) -> bool| {
         let mut sums = (0, 0);
         for lv in &group.lvs {

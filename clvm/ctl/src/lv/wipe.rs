@@ -1,4 +1,4 @@
-//! The start of a new volume: zeroes, and no signature of what was there before.
+//! Zeroes the start of a new volume and wipes old signatures.
 
 use clvm_engine::api;
 use clvm_metadata::VolumeGroup;
@@ -9,7 +9,7 @@ use crate::daemon::{Daemon, Registered};
 use crate::session::{Done, Fail, Session};
 use crate::world::World;
 
-/// Bytes that are zeroed.
+/// The number of bytes to zero.
 const ZEROES: usize = 4096;
 
 /// The device of an active volume, if a node daemon runs.
@@ -30,10 +30,10 @@ pub struct Wipe {
     pub start: bool,
 }
 
-/// Wipes a volume that was activated just now.
+/// Wipes a volume that has just been activated.
 ///
 /// # Errors
-/// The user wants to keep what is there, or it cannot be written.
+/// The user declines to wipe a signature, or the volume cannot be written.
 pub fn wipe(
     session: &mut Session<'_, '_>,
     world: &World,

@@ -76,7 +76,7 @@ fn value(value: &Value<'_>) -> String {
     }
 }
 
-/// `name=value`
+/// Formats a setting as `name=value`.
 fn line(name: &str, item: &Item<'_>, has_blanks: bool) -> String {
     let equals = if has_blanks { " = " } else { "=" };
     let values = match item {
@@ -91,7 +91,7 @@ fn line(name: &str, item: &Item<'_>, has_blanks: bool) -> String {
     format!("{name}{equals}{values}")
 }
 
-/// Settings, or sections, by their names.
+/// Prints the named settings or sections.
 fn named(session: &mut Session<'_, '_>, names: &[String], kind: &str) -> Done {
     let has_blanks = session.given.has("withspaces");
     let (mut text, mut done) = (String::new(), Ok(()));
@@ -128,17 +128,17 @@ fn section(session: &Session<'_, '_>, name: &str, is_diff: bool) -> String {
     text + "}\n"
 }
 
-/// What the files say.
+/// Formats the settings from the configuration files.
 fn current(session: &Session<'_, '_>, is_diff: bool) -> String {
-    // The first one, and then from the last one on: as lvm2 has them.
+    // Use lvm2's order: the first section, and then the others in reverse.
     let names = session.conf.sections().iter();
     let names = names.clone().take(1).chain(names.skip(1).rev());
     let sections = names.map(|name| section(session, name, is_diff));
-    // Of what is as it would be anyway, nothing is left.
+    // In a diff, omit sections that contain only default values.
     sections.filter(|text| !is_diff || text.lines().count() > 2).collect()
 }
 
-/// Every setting that has a value.
+/// Formats every setting that has a value.
 fn complete(session: &Session<'_, '_>, is_full: bool) -> String {
     let has_blanks = session.given.has("withspaces");
     let mut text = String::new();

@@ -1,5 +1,5 @@
-//! `plinth dmsetup`: what Pacemaker's LVM-activate asks device-mapper, and what a volume lies on, answered for the node daemon's volumes without a
-//! look at any disk. All else goes to the machine's own dmsetup, so that this one may stand before it in `PATH`.
+//! `plinth dmsetup`: answers the queries of Pacemaker's LVM-activate agent, and dependency queries, for the node daemon's volumes
+//! without reading any disk. All other calls are passed to the host's dmsetup, so this command can precede it in `PATH`.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -16,7 +16,7 @@ const USAGE: &str = "usage: plinth dmsetup info -c --noheadings [--noflush] -S '
     \x20      plinth dmsetup deps -o blkdevname VG-LV\n\
     Lists active volumes, or the disks below one, as dmsetup does. Other calls, and those that name no such volume, go to the machine's dmsetup.\n";
 
-/// The volumes that are asked for.
+/// The volumes that a `dmsetup info` query selects.
 #[derive(Debug, PartialEq, Eq)]
 struct Question<'a> {
     group: &'a str,
@@ -49,7 +49,8 @@ fn question(args: &[String]) -> Option<Question<'_>> {
     Some(Question { group: group?, volume })
 }
 
-/// The group and the volume of `deps -o blkdevname NAME`. Disks of the daemon have names, and no device numbers.
+/// Parses `deps -o blkdevname NAME` into VG and LV names. Only names can be listed, because the daemon's disks have no device
+/// numbers.
 fn dependent(args: &[String]) -> Option<(String, String)> {
     let (mut words, mut operands, mut by) = (args.iter().map(String::as_str), Vec::new(), None);
     while let Some(word) = words.next() {
@@ -65,7 +66,7 @@ fn dependent(args: &[String]) -> Option<(String, String)> {
     Some((group, volume?))
 }
 
-/// What a volume lies on; none: the daemon has no such volume.
+/// Formats the devices that underlie a volume. Returns `None` if the daemon has no such volume.
 fn dependencies(volume: &(String, String), t: &Terminal<'_>) -> Result<Option<String>, control::CallError> {
     if matches!(Daemon::find(&t.root)?.0, Daemon::Absent) {
         return Ok(None);
@@ -76,14 +77,14 @@ fn dependencies(volume: &(String, String), t: &Terminal<'_>) -> Result<Option<St
     Ok(below.map(|all| format!("{} dependencies\t:{}\n", all.len(), all.iter().map(one).collect::<String>())))
 }
 
-/// Name, device numbers (none), state, users, targets and events (not counted), UUID.
+/// Formats the columns: name, device numbers (none), state, open count, targets and events (not counted), UUID.
 fn line(volume: &Active) -> String {
     let name = [&volume.group, &volume.name].map(|part| part.replace('-', "--")).join("-");
     let uuid = [&volume.group_uuid, &volume.uuid].map(|uuid| uuid.replace('-', "")).concat();
     format!("{name}:-1:-1:L---:{}:::LVM-{uuid}\n", volume.users.len())
 }
 
-/// A volume whose users wait for the next node daemon is still in use here.
+/// A volume whose users are waiting for the next node daemon still counts as active on this node.
 fn waiting(left: &Attachment) -> Option<Active> {
     let (group, name) = left.name.strip_prefix("/dev/")?.split_once('/')?;
     Some(Active { group: group.to_owned(), name: name.to_owned(), ..Active::default() })
@@ -141,7 +142,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-/// A script there would be one that calls this again.
+/// Whether the file is an ELF binary. A script at this path would be a wrapper that calls this command again.
 fn is_program(path: &Path) -> bool {
     let mut magic = [0; 4];
     std::fs::File::open(path).and_then(|mut file| std::io::Read::read_exact(&mut file, &mut magic)).is_ok()

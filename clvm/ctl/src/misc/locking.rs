@@ -1,4 +1,4 @@
-//! `lvmconf`: the type of locking in lvm.conf. All else of the file stays as it is, with its remarks.
+//! `lvmconf`: sets the locking type in lvm.conf. The rest of the file, including its comments, is preserved.
 
 use std::fs::Metadata;
 use std::io;
@@ -26,10 +26,10 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     let path = session.given.value("file").map_or_else(|| session.conf.dir().join("lvm.conf"), PathBuf::from);
     let failed =
         |why: &dyn std::fmt::Display| Fail::failed(format!("{} is not changed: {why}", path.display()));
-    // A link stays one.
+    // Edit the target of a symbolic link, so that the link is preserved.
     let real = path.canonicalize().unwrap_or_else(|_| path.clone());
     let (old, before) = match std::fs::read(&real).and_then(|text| Ok((text, Some(real.metadata()?)))) {
-        // A machine needs no lvm.conf. A name that was typed may be wrong.
+        // lvm.conf is optional, but a missing `--file` may be a typing error.
         Err(e) if e.kind() == io::ErrorKind::NotFound && !session.given.has("file") => (Vec::new(), None),
         read => read.map_err(|e| failed(&e))?,
     };
@@ -37,7 +37,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     if real == own.canonicalize().unwrap_or(own) {
         check_local(&session.conf.dir().join("lvmlocal.conf"), kind).map_err(|why| failed(&why))?;
     }
-    // Byte for byte, in whatever encoding.
+    // Map each byte to one character, which preserves any encoding.
     let new = with_type(&old.iter().copied().map(char::from).collect::<String>(), kind);
     let new: Vec<u8> = new.map_err(|e| failed(&e))?.chars().map(|byte| byte as u8).collect();
     let mut conf = Conf::default();
@@ -52,7 +52,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     Ok(())
 }
 
-/// Refuses a change of lvm.conf that would have no effect: what lvmlocal.conf says counts before it.
+/// Refuses a change to lvm.conf that would have no effect because lvmlocal.conf overrides it.
 fn check_local(path: &Path, kind: u8) -> Result<(), String> {
     let text = match std::fs::read(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -69,7 +69,7 @@ fn check_local(path: &Path, kind: u8) -> Result<(), String> {
     Ok(())
 }
 
-/// In one step, with the owner and the permissions that the file had `before`.
+/// Replaces a file atomically, keeping the owner and permissions in `before`.
 fn replace(path: &Path, bytes: &[u8], before: Option<&Metadata>) -> io::Result<()> {
     let Some(before) = before else { return state::write_durably(path, bytes, 0o644) };
     let next = path.with_extension("lvmconf");

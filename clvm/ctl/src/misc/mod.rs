@@ -1,4 +1,4 @@
-//! What is about no volume: settings, versions, and `lvm` itself.
+//! Commands that do not operate on volumes: settings, versions, and `lvm` itself.
 
 pub mod config;
 pub mod dmsetup;
@@ -30,7 +30,7 @@ fn plain(uuid: clvm_metadata::Uuid) -> String {
     String::from_utf8_lossy(uuid.as_bytes()).into_owned()
 }
 
-/// What lvm2 this is like, and what it is.
+/// Returns the version text: the lvm2 version that is emulated, and Plinth's own.
 pub fn version(has_library: bool) -> String {
     let library = if has_library { "  Library version: 1.02.187 (2022-11-10)\n" } else { "" };
     let own = env!("CARGO_PKG_VERSION");

@@ -1,11 +1,11 @@
-//! `lvm`: one command, or one after the other.
+//! `lvm`: runs one command, or an interactive shell.
 
 use tool::Terminal;
 
 use crate::commands::COMMANDS;
 use crate::lv::create::{MADE, TYPES};
 
-/// Letters of a line that is typed.
+/// The maximum length of an input line.
 const LINE_BYTES_MAX: u64 = 64 << 10;
 
 /// `lvm [COMMAND ARGUMENT...]`
@@ -33,7 +33,7 @@ pub fn lvm(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
-/// The words of a line, as a shell has them: blanks are within quotes.
+/// Splits a line into words like a shell. Quotes preserve whitespace.
 fn words(line: &str) -> Vec<String> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     for letter in line.trim_end_matches('\n').chars() {

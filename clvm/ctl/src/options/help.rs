@@ -3,7 +3,7 @@
 use crate::commands::{COMMON, Command};
 use crate::options::{Opt, Support, modes};
 
-/// What a command does, how it is called, and its options.
+/// Formats a command's description, usage and options.
 pub fn help(command: &Command) -> String {
     let mut text = format!("  {} - {}\n\n", command.name, command.about);
     for operands in command.operands.split('|') {

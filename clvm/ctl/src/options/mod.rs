@@ -1,4 +1,4 @@
-//! Command lines: one table of options for all commands, from which reading, checks and help follow.
+//! Command-line handling. One option table for all commands drives parsing, validation and help.
 
 mod guard;
 mod help;
@@ -15,43 +15,43 @@ pub use read::{Given, read};
 pub use table::{OPTIONS, Opt, Support};
 pub use values::{Signed, check, extents, number, size};
 
-/// What an option takes.
+/// The type of an option's argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Takes {
     /// No argument.
     Nothing,
     /// `y` or `n`
     YesNo,
-    /// A whole number.
+    /// An unsigned integer.
     Number,
-    /// The same, with a sign.
+    /// An integer with an optional sign.
     SignedNumber,
-    /// A size, with the unit that it has without one.
+    /// A size, with its default unit.
     Size(char),
-    /// In MiB, with a sign.
+    /// A size with an optional sign. The default unit is MiB.
     SignedSize,
-    /// A number of extents, or a part of something in percent.
+    /// A number of extents, or a percentage.
     Extents,
     /// A tag.
     Tag,
-    /// Where extents go.
+    /// An allocation policy.
     Policy,
     /// `rw` or `r`
     Permission,
     /// `y`, `n`, `ay` and others.
     Activation,
-    /// Units of reports.
+    /// The units for reports.
     Units,
     /// One of these words.
     OneOf(&'static [&'static str]),
     /// A number of metadata copies, `all` or `unmanaged`.
     Copies,
-    /// Anything.
+    /// Any string.
     Text,
 }
 
 impl Takes {
-    /// As help shows it.
+    /// Returns the argument's placeholder in the help text.
     pub fn shown(self) -> &'static str {
         match self {
             Takes::Nothing => "",

@@ -1,4 +1,4 @@
-//! From arguments to options and operands.
+//! Parses arguments into options and operands.
 
 use std::collections::HashMap;
 use std::sync::OnceLock;
@@ -9,11 +9,11 @@ use tool::getopt::{self, Grammar, Item, Long};
 use super::{OPTIONS, Opt, Takes, check};
 use crate::commands::{COMMON, Command};
 
-/// What a command line has.
+/// A parsed command line.
 #[derive(Clone, Debug, Default)]
 pub struct Given {
     options: Vec<(&'static str, String)>,
-    /// Everything else.
+    /// The arguments that are not options.
     pub operands: Vec<String>,
 }
 
@@ -41,26 +41,26 @@ impl Given {
         self.options.insert(0, (name, value));
     }
 
-    /// So often was an option given.
+    /// Returns how many times an option was given.
     pub fn count(&self, name: &str) -> usize {
         #[cfg(test)]
         record_read(name, false);
         self.options.iter().filter(|(other, _)| *other == name).count()
     }
 
-    /// Whether it was given.
+    /// Whether the option was given.
     pub fn has(&self, name: &str) -> bool {
         self.count(name) > 0
     }
 
-    /// Its argument; the last one counts.
+    /// Returns the option's argument. If the option was repeated, the last one wins.
     pub fn value(&self, name: &str) -> Option<&str> {
         #[cfg(test)]
         record_read(name, true);
         self.options.iter().rfind(|(other, _)| *other == name).map(|(_, value)| value.as_str())
     }
 
-    /// All of its arguments.
+    /// Returns all arguments of a repeated option.
     pub fn values(&self, name: &str) -> Vec<&str> {
         #[cfg(test)]
         record_read(name, true);
@@ -68,31 +68,31 @@ impl Given {
         all.map(|(_, value)| value.as_str()).collect()
     }
 
-    /// Of an option with `y` and `n`, what was said.
+    /// Returns the value of a `y`/`n` option.
     pub fn is_yes(&self, name: &str) -> Option<bool> {
         self.value(name).map(|value| value == "y" || value == "1")
     }
 
-    /// Its argument as a size in sectors.
+    /// Returns the option's argument as a size in sectors. `usual` is the default unit.
     pub fn sectors(&self, name: &str, usual: char) -> Option<u64> {
         self.value(name).and_then(|text| super::size(text, usual).ok()).map(|(_, sectors)| sectors)
     }
 
-    /// Its argument as a number.
+    /// Returns the option's argument as a number.
     pub fn number(&self, name: &str) -> Option<u32> {
         self.value(name)?.parse().ok()
     }
 
-    /// Whether any of these was given.
+    /// Whether any of these options was given.
     pub fn has_any(&self, names: &[&str]) -> bool {
         self.options.iter().any(|(name, _)| names.contains(name))
     }
 }
 
-/// Codes of options that have no letter.
+/// The first of the character codes that identify long options.
 const CODES_FROM: u32 = 0xf0000;
 
-/// The options of a command as [`getopt`] wants them.
+/// A command's options in the form that [`getopt`] needs.
 struct Built {
     short: String,
     long: Vec<Long>,
@@ -121,14 +121,14 @@ impl Built {
     }
 }
 
-/// Built at the first call: the parser wants what lasts.
+/// Returns a command's grammar. All grammars are built on the first call and kept, because the parser needs static references.
 fn built(command: &Command) -> Option<&'static Built> {
     static ALL: OnceLock<HashMap<&'static str, Built>> = OnceLock::new();
     let all = ALL.get_or_init(|| crate::commands::COMMANDS.iter().map(|c| (c.name, Built::of(c))).collect());
     all.get(command.name)
 }
 
-/// Reads `args`, of which the first is the command's name. What is wrong was said where there is nothing.
+/// Parses `args`, which start with the command's name. Prints the error and returns `None` if they are invalid.
 pub fn read(command: &Command, args: &[String], t: &mut Terminal<'_>) -> Option<Given> {
     let built = built(command)?;
     let grammar = Grammar { short: &built.short, long: &built.long, whole: &[] };
@@ -156,7 +156,7 @@ pub fn read(command: &Command, args: &[String], t: &mut Terminal<'_>) -> Option<
     Some(given)
 }
 
-/// `--use-policies` is `--usepolicies`, as for lvm2.
+/// Removes hyphens within long options: as in lvm2, `--use-policies` means `--usepolicies`.
 fn without_hyphens(args: &[String]) -> Vec<String> {
     let mut is_over = false;
     let one = |arg: &String| {
@@ -172,7 +172,7 @@ fn without_hyphens(args: &[String]) -> Vec<String> {
 }
 
 impl Command {
-    /// Its own options, and those that all have.
+    /// Returns the command's own options and the common options.
     pub fn all_options(&self) -> impl Iterator<Item = &'static Opt> {
         let names = self.options.split_whitespace().chain(COMMON.split_whitespace());
         names.filter_map(|name| OPTIONS.iter().find(|opt| opt.key == name))

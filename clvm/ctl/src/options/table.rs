@@ -1,4 +1,4 @@
-//! Every option of every command: one line each.
+//! The table of all options of all commands.
 
 use super::Takes::{self, *};
 use Support::*;
@@ -8,11 +8,11 @@ use Support::*;
 pub enum Support {
     /// Implemented, with its help text. It is accepted only in the [modes](super::modes) that list it, and a test checks that they read it.
     Read(&'static str),
-    /// Implemented, with its help text. It only affects prompts, output or waiting, so it is also accepted where there is none of these.
+    /// Implemented, with its help text. It only affects prompts, output or waiting, so modes without any of these accept it too.
     Advisory(&'static str),
     /// Accepted and ignored, with the reason why that is safe.
     Harmless(&'static str),
-    /// Accepted only with values that ask for what happens anyway, with the reason.
+    /// Accepted only with values that request the existing behavior, with the reason.
     Only(&'static [&'static str], &'static str),
     /// Rejected, with a hint for the user.
     Unsupported(&'static str),
@@ -22,21 +22,21 @@ const NO_CACHE: Support = Unsupported("cache and writecache volumes need lvm2");
 const NO_VDO: Support = Unsupported("VDO volumes need lvm2");
 const NO_INTEGRITY: &str = "integrity volumes need lvm2";
 
-/// An option.
+/// An entry in the option table.
 #[derive(Clone, Copy, Debug)]
 pub struct Opt {
-    /// The long name; one that ends with `-` is the same option without an argument, for other commands.
+    /// The long name. A trailing `-` marks the variant that other commands accept without an argument.
     pub key: &'static str,
-    /// The short one.
+    /// The short name.
     pub letter: Option<char>,
-    /// Its argument.
+    /// The type of the argument.
     pub takes: Takes,
-    /// Whether it is implemented.
+    /// Whether the option is implemented.
     pub support: Support,
 }
 
 impl Opt {
-    /// As it is typed.
+    /// Returns the long name as the user types it.
     pub fn name(&self) -> &'static str {
         self.key.trim_end_matches('-')
     }
@@ -44,7 +44,7 @@ impl Opt {
 
 macro_rules! options {
     ($($key:literal $letter:literal $takes:expr, $support:expr;)*) => {
-        /// See the module. Sorted.
+        /// All options, sorted by name.
         pub const OPTIONS: &[Opt] = &[$(Opt {
             key: $key,
             letter: if $letter == ' ' { None } else { Some($letter) },

@@ -1,4 +1,4 @@
-//! Arguments of options, with lvm2's words for what is wrong with them.
+//! Parses and validates option arguments, with lvm2's error messages.
 
 use clvm_metadata::vg::Allocation;
 
@@ -6,10 +6,10 @@ use super::Takes;
 
 const SIZE_SECTORS_MAX: f64 = (1_u64 << 55) as f64;
 
-/// Whether a value changes one that is there.
+/// Whether a value is absolute or relative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signed {
-    /// It is the value.
+    /// An absolute value.
     To,
     /// `+`
     More,
@@ -17,22 +17,22 @@ pub enum Signed {
     Less,
 }
 
-/// What `-l` says.
+/// The argument of `-l`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Extents {
-    /// More, less, or all.
+    /// Whether the amount is an increase, a decrease or a total.
     pub sign: Signed,
-    /// Extents, or percent.
+    /// The number of extents, or the percentage.
     pub number: u32,
-    /// In capitals: `FREE`, `VG`, `PVS`, `LV`, `ORIGIN`.
+    /// What the percentage refers to: `FREE`, `VG`, `PVS`, `LV` or `ORIGIN`.
     pub percent_of: Option<&'static str>,
 }
 
-/// Whether an option may have that argument: the lines that say why not.
+/// Validates an option's argument. The error holds the lines that explain why it is invalid.
 pub fn check(takes: Takes, text: &str) -> Result<(), Vec<String>> {
     let wrong = |is_good: bool| if is_good { Ok(()) } else { Err(Vec::new()) };
     match takes {
-        // Of units, more is known later.
+        // Units are validated later.
         Takes::Nothing | Takes::Text | Takes::Units => Ok(()),
         Takes::OneOf(words) if words.contains(&text) => Ok(()),
         Takes::OneOf(words) => Err(vec![format!("Expected one of: {}.", words.join(", "))]),
@@ -71,16 +71,16 @@ fn signed(text: &str) -> (Signed, &str) {
     }
 }
 
-/// A number that may have a sign.
+/// Parses a number with an optional sign.
 pub fn number(text: &str) -> Option<(Signed, u32)> {
     let (sign, digits) = signed(text);
     Some((sign, digits.parse().ok()?))
 }
 
-/// A size in sectors, from one like `1.5g`, `8192s` or `4` with the usual unit.
+/// Parses a size such as `1.5g`, `8192s` or `4` into sectors. `usual` is the default unit.
 ///
 /// # Errors
-/// It is none: lvm2's words.
+/// The size is invalid. The message is lvm2's.
 pub fn size(text: &str, usual: char) -> Result<(Signed, u64), String> {
     let (sign, rest) = signed(text);
     let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
@@ -116,10 +116,10 @@ pub fn size(text: &str, usual: char) -> Result<(Signed, u64), String> {
     Ok((sign, sectors.ceil() as u64))
 }
 
-/// What `-l` takes.
+/// Parses the argument of `-l`.
 ///
 /// # Errors
-/// It is none: lvm2's words, where it has some.
+/// The argument is invalid. The error holds lvm2's message, if it has one.
 pub fn extents(text: &str) -> Result<Extents, Option<String>> {
     let (sign, rest) = signed(text);
     let (digits, of) = match rest.split_once('%') {

@@ -53,7 +53,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     done
 }
 
-/// Changes a PV without a group: there is only one thing that it can be said to be.
+/// Changes an orphan PV. Only `--metadataignore` applies to it.
 fn alone(session: &mut Session<'_, '_>, pv: &str) -> Done<bool> {
     let is_ignored = session.given.is_yes("metadataignore");
     let (Some(is_ignored), false) =
@@ -69,7 +69,7 @@ fn alone(session: &mut Session<'_, '_>, pv: &str) -> Done<bool> {
     Ok(true)
 }
 
-/// Changes one, and says whether there was anything to change.
+/// Changes a PV in a VG. Returns whether anything changed.
 fn one(session: &mut Session<'_, '_>, pv: &str, group: &str) -> Done<bool> {
     let (_locks, world) = session.begin(&[group])?;
     let group = session.group(&world, group)?;
@@ -103,7 +103,7 @@ fn one(session: &mut Session<'_, '_>, pv: &str, group: &str) -> Done<bool> {
     Ok(true)
 }
 
-/// Whether metadata areas can be taken out of use, or back into it: there is something to change, and the last ones stay.
+/// Checks that `--metadataignore` would change something, and would not disable the VG's last metadata areas.
 fn check_ignored(session: &mut Session<'_, '_>, world: &World, pv: &str, is_ignored: bool) -> Done {
     let found = world.looked.device(pv).and_then(|at| Some((at, world.looked.found[at].as_ref()?)));
     let Some((at, found)) = found else { return Ok(()) };
@@ -128,7 +128,7 @@ fn check_ignored(session: &mut Session<'_, '_>, world: &World, pv: &str, is_igno
     Err(Fail::failed(words))
 }
 
-/// Does it.
+/// Sets or clears the ignore flag of a PV's metadata areas.
 fn ignore(session: &Session<'_, '_>, world: &World, pv: &str, is_ignored: bool) -> Done {
     let Some(at) = world.looked.device(pv).filter(|_| !session.is_test()) else { return Ok(()) };
     let fresh = clvm_store::look(world.looked.devices.clone(), clvm_store::look::LIMIT);

@@ -1,4 +1,4 @@
-//! `pvck`: what a device says, and whether that can be.
+//! `pvck`: shows and checks the label and metadata on a device.
 
 use clvm_metadata::label::{Area, LABEL_SECTORS_MAX, Label};
 use clvm_metadata::scan::{FoundArea, FoundPv};
@@ -38,7 +38,7 @@ fn one(session: &mut Session<'_, '_>, name: &str) -> Done {
     }
 }
 
-/// The label and the areas, and what is wrong with them.
+/// Prints the label and the metadata areas, and reports any corruption.
 fn summary(session: &mut Session<'_, '_>, name: &str, found: &FoundPv) -> Done {
     session.say(&format!("Found label on {name}, sector {}, type=LVM2 001", found.label.sector));
     let mut done = Ok(());
@@ -83,7 +83,7 @@ fn areas(
     (at, number)
 }
 
-/// `--dump headers`
+/// Implements `--dump headers`.
 fn headers(session: &mut Session<'_, '_>, device: &dyn Device, found: &FoundPv) -> Done {
     let failed = |e: std::io::Error| Fail::failed(format!("{}: {e}", device.name()));
     let Label { sector, uuid, device_bytes, data, metadata, extension } = &found.label;
@@ -146,7 +146,7 @@ fn headers(session: &mut Session<'_, '_>, device: &dyn Device, found: &FoundPv) 
     done
 }
 
-/// Where a text is, and of which group.
+/// Formats the location of a metadata text and the VG that it describes.
 fn text_line(found: &FoundArea, copy: &clvm_metadata::scan::Copy) -> String {
     let (name, seqno) = match clvm_metadata::VolumeGroup::parse(&copy.text) {
         Ok((group, _)) => (group.name, group.seqno),
@@ -156,7 +156,7 @@ fn text_line(found: &FoundArea, copy: &clvm_metadata::scan::Copy) -> String {
     format!("metadata text at {at} crc 0x{sum:x} # vgname {name} seqno {seqno}")
 }
 
-/// `--dump metadata`
+/// Implements `--dump metadata`.
 fn metadata(session: &mut Session<'_, '_>, found: &FoundPv) -> Done {
     let Some(found) = found.areas.iter().find(|area| area.kept().is_some()) else { return Ok(()) };
     if let Some(copy) = found.kept() {
@@ -174,7 +174,7 @@ fn metadata(session: &mut Session<'_, '_>, found: &FoundPv) -> Done {
     Ok(())
 }
 
-/// All texts that are still in the ring, also those that do not count any more: something to go back to.
+/// Lists all metadata texts in the ring buffer, including superseded ones that could be restored.
 fn history(session: &mut Session<'_, '_>, device: &dyn Device, found: &FoundPv) -> Done {
     for found in &found.areas {
         let Area { offset, bytes: size } = found.area;

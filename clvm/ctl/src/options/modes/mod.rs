@@ -40,10 +40,10 @@ pub struct Mode {
     matches: fn(&Given) -> bool,
     /// Options whose whole meaning is to select this mode.
     selectors: &'static str,
-    /// Options that the command reads in this mode, in lists that are separated by spaces.
+    /// Options that the command reads in this mode, as space-separated lists.
     pub read: &'static [&'static str],
     ignores: &'static [Ignored],
-    /// Further operands would be ignored.
+    /// The maximum number of operands. The command would ignore any more.
     pub max_operands: usize,
 }
 

@@ -1,4 +1,4 @@
-//! The modes of reports, and of the commands for groups, physical volumes and settings.
+//! The modes of the reports, and of the commands for VGs, PVs and settings.
 
 use super::{ACTIVATION, Ignored, Mode, NO_BACKUP, NO_WRITE, NOT_ACTIVATED, activates, ignore, mode, only};
 use crate::options::Given;
