@@ -1,7 +1,7 @@
-//! Which devices a command reads, and by which name it knows each of them.
+//! Decides which devices a command scans, and under which names.
 //!
-//! A command reads a device of the node daemon through the daemon, and not through its attachment. It does not read logical
-//! volumes unless `devices/scan_lvs` is set. It keeps no attachment open, because it would count as a user of the volume.
+//! A command reads a device of the node daemon through the daemon, not through its attachment. It does not read logical volumes
+//! unless `devices/scan_lvs` is set. It keeps no attachment open, because it would count as a user of the volume.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::daemon::{self, Daemon, Registered};
 use crate::session::{Done, Fail, Session};
 use crate::world::{States, World};
 
-/// The devices to read, and the names of others with the reason why they are not read.
+/// The devices to scan, and the names of the skipped devices with the reason for each.
 #[derive(Default)]
 struct Selection {
     devices: Vec<Arc<dyn Device>>,
@@ -39,10 +39,10 @@ fn attached(attachments: &[Attachment]) -> Attached {
 }
 
 impl Session<'_, '_> {
-    /// Replaces each operand that is a path to a disk by the name that scans give the disk. Extent ranges are kept.
+    /// Replaces each operand that is a path to a disk with the name that scans give the disk. Extent ranges are kept.
     ///
     /// # Errors
-    /// The settings are wrong.
+    /// The settings are invalid.
     pub fn name_disks(&mut self) -> Done {
         daemon::name_disks(&self.t.root, &mut self.given.operands);
         let Some(first) = first_pv_operand(self.command.name) else { return Ok(()) };
@@ -61,7 +61,7 @@ impl Session<'_, '_> {
             let Some(Presents::Whole(name)) = attached.presents(identity) else {
                 return place().map(str::to_owned);
             };
-            // The scan that follows reports a daemon that does not answer.
+            // The scan that follows reports an unresponsive daemon.
             let registered =
                 registered.get_or_insert_with(|| tool::view(&root, api::DEVICES).unwrap_or_default());
             match registered.iter().any(|device| device.name == name) {
@@ -73,7 +73,7 @@ impl Session<'_, '_> {
             }
         };
         for operand in self.given.operands.iter_mut().skip(first).filter(|operand| is_path(operand)) {
-            // Names in /dev/disk/by-path contain colons too, so the longest path that exists counts.
+            // Names in /dev/disk/by-path contain colons too, so use the longest prefix that exists as a path.
             let mut ends =
                 std::iter::once(operand.len()).chain(operand.rmatch_indices(':').map(|(at, _)| at));
             if let Some(end) = ends.find(|end| Identity::of(&operand[..*end]).is_some())
@@ -85,15 +85,15 @@ impl Session<'_, '_> {
         Ok(())
     }
 
-    /// Scans the devices, and asks the node daemon what is active.
+    /// Scans the devices, and asks the node daemon which volumes are active.
     ///
     /// # Errors
-    /// The settings are wrong, or the command needs to know what is active and the daemon does not answer.
+    /// The settings are invalid, or the command needs the activation state and the daemon does not respond.
     pub fn look(&mut self) -> Done<World> {
         self.begin_talk();
         let asks = self.given.is_yes("driverloaded") != Some(false);
         if asks && !self.is_test() && ["pvcreate", "vgcreate", "vgextend"].contains(&self.command.name) {
-            // A remote disk that is to be a PV becomes one of the node's devices.
+            // Add each remote disk that will become a PV to the node's devices.
             for name in self.given.operands.iter().filter(|name| remote::is_name(name)) {
                 self.t.ask::<serde_json::Value>(remote::ADD, name, daemon::CHANGE)?;
             }
@@ -110,19 +110,19 @@ impl Session<'_, '_> {
         self.attached = attached(&attachments);
         self.rules = Rules::of(&self.conf, self.given.value("devicesfile"))?;
         if self.given.has("devices") {
-            // As in lvm2, the option replaces the file.
+            // As in lvm2, --devices overrides the devices file.
             self.rules.devices_file = None;
         }
         let Selection { devices, mut passed_over } = self.select(&daemon, &active, &registered)?;
         let mut looked = self.read(devices.clone());
         if !looked.duplicates.is_empty() && !active.is_empty() {
-            // An older daemon cannot say. Then the duplicates stay unresolved, which refuses more.
+            // An older daemon does not support this query. The duplicates then stay unresolved, so more operations are refused.
             let open: BTreeMap<String, String> = tool::view(&self.t.root, api::OPEN_PVS).unwrap_or_default();
             self.rules.in_use =
                 open.into_iter().filter_map(|(pv, name)| Some((pv.parse().ok()?, name))).collect();
             looked = self.read(devices);
         }
-        // As lvm2 has them: what was found last comes first.
+        // Use lvm2's order: the VG that was found last comes first.
         looked.survey.groups.reverse();
         for remark in &looked.remarks {
             self.warn(&format!("WARNING: {remark}"));
@@ -189,7 +189,7 @@ impl Session<'_, '_> {
             }
             match (self.open)(&path) {
                 Ok(device) => selection.devices.push(device),
-                // A drive without a medium.
+                // Skip a drive with no medium inserted.
                 Err(e) if e.raw_os_error() == Some(rustix::io::Errno::NOMEDIUM.raw_os_error()) => {}
                 Err(e) => self.warn(&format!("{}: open failed: {e}", path.display())),
             }
@@ -197,7 +197,7 @@ impl Session<'_, '_> {
         Ok(selection)
     }
 
-    /// Closes the attachments that were read. One that hangs stays open, because closing it could block.
+    /// Closes the attachments that were read. A hung attachment stays open, because closing it could block.
     pub fn close_attached(&self, looked: &Looked) {
         let hangs = |name: &str| {
             looked.remarks.iter().any(|remark| matches!(remark, Remark::Silent(silent, _) if silent == name))
@@ -211,11 +211,11 @@ impl Session<'_, '_> {
         }
     }
 
-    /// Refuses a group with a PV that is on two disks, unless lvm.conf allows it. `action` is what would be done to the group.
-    /// With `accepts_in_use`, a PV that active volumes use is no obstacle.
+    /// Refuses a VG with a PV that appears on two disks, unless lvm.conf allows it. `action` names the operation in the message.
+    /// With `accepts_in_use`, a PV that active volumes use is accepted.
     ///
     /// # Errors
-    /// Names the disks, and says what to do.
+    /// The VG has such a PV. The message names the disks and says what to do.
     pub fn check_duplicates(
         &self,
         looked: &Looked,

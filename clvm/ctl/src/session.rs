@@ -1,4 +1,4 @@
-//! A command that runs: its options, settings and streams.
+//! The context of a running command: its options, settings and streams.
 
 use std::collections::HashMap;
 use std::io::{BufRead, Read};
@@ -20,32 +20,32 @@ use crate::commands::Command;
 use crate::options::Given;
 use crate::units::Units;
 
-/// What lvm2 this is like: programs look for what it can do.
+/// The lvm2 version that is emulated. Programs check it to detect features.
 pub const VERSION: &str = "2.03.17(2) (2022-11-10)";
-/// The device of a PV that is not there.
+/// The device name of a missing PV.
 const UNKNOWN: &str = "[unknown]";
-/// Bytes of an answer to a question.
+/// The maximum length of an answer to a prompt.
 const ANSWER_BYTES_MAX: u64 = 256;
 
-/// Why a command ends without its work done: lvm2's exit code, and lines for standard error.
+/// A command failure: lvm2's exit code, and lines for standard error.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fail {
-    /// 3: bad arguments; 5: anything else.
+    /// 3 for invalid arguments, 5 for any other failure.
     pub code: i32,
-    /// Those that were not said yet.
+    /// The lines that have not been printed yet.
     pub lines: Vec<String>,
 }
 
-/// What comes of a step.
+/// The result of a step of a command.
 pub type Done<T = ()> = Result<T, Fail>;
 
 impl Fail {
-    /// It could not be done.
+    /// Creates a general failure (exit code 5) with this message.
     pub fn failed(words: impl Into<String>) -> Fail {
         Fail { code: 5, lines: vec![words.into()] }
     }
 
-    /// All was said.
+    /// Creates a failure whose messages have already been printed.
     pub fn said(code: i32) -> Fail {
         Fail { code, lines: Vec::new() }
     }
@@ -54,7 +54,7 @@ impl Fail {
 impl From<Refusal> for Fail {
     fn from(refusal: Refusal) -> Fail {
         let words = refusal.to_string();
-        // lvm2 ends this one with a full stop when it resizes.
+        // When resizing, lvm2 ends this message with a period.
         Fail::failed(if matches!(refusal, Refusal::SameSize(..)) { format!("{words}.") } else { words })
     }
 }
@@ -77,53 +77,54 @@ impl From<control::CallError> for Fail {
     }
 }
 
-/// See the module.
+/// The context of a running command.
 pub struct Session<'s, 't> {
     /// Streams and environment.
     pub t: &'s mut Terminal<'t>,
-    /// Which command.
+    /// The command that is running.
     pub command: &'static Command,
     /// Options and operands.
     pub given: Given,
-    /// lvm.conf.
+    /// The settings from lvm.conf.
     pub conf: Conf,
-    /// How sizes are shown.
+    /// The units for sizes.
     pub units: Units,
-    /// Of the machine.
+    /// The host's time zone.
     pub local: LocalTime,
-    /// Before each line.
+    /// The prefix of each output line.
     pub prefix: String,
-    /// As it was typed.
+    /// The command line as it was typed.
     pub line: String,
-    /// What is said before anything else.
+    /// Notices to print before any other output.
     intro: Vec<&'static str>,
-    /// Of several groups with one name, the one that is changed.
+    /// The UUID of the VG to change, in case several VGs have the same name.
     pub meant: Option<Uuid>,
-    /// What `--select` or a tag chose before the lock was taken. The next lock checks it again.
+    /// What `--select` or a tag selected before the lock was taken. It is checked again under the next lock.
     pub selected: Option<crate::chosen::Selected>,
-    /// Groups of other machines, and what was said of them.
+    /// The names of foreign VGs, each with the error to report if the user names it.
     pub foreign: Vec<(String, Fail)>,
-    /// What is said once a group is done with.
+    /// Warnings to print after the current VG has been processed.
     outro: Vec<String>,
-    /// Groups of which was said that PVs are missing.
+    /// The UUIDs of the VGs whose missing PVs have been reported.
     told: Vec<String>,
-    /// Where PVs were last that are not there now.
+    /// The last known device names of missing PVs.
     last_seen: HashMap<Uuid, String>,
-    /// How files and kernel devices are opened.
+    /// The function that opens files and kernel devices.
     pub open: &'s Open,
-    /// Which devices counted as PVs in the last scan.
+    /// The rules that decided which devices counted as PVs in the last scan.
     pub rules: Rules,
     /// The attachments at the time of the last scan.
     pub attached: Attached,
-    /// The lockspaces of shared groups that this command removed or renamed. They are left once its locks are released.
+    /// The lockspaces of shared VGs that this command removed or renamed. The node leaves them after the command has released its
+    /// locks.
     pub stale_lockspaces: Vec<String>,
 }
 
 impl<'s, 't> Session<'s, 't> {
-    /// Reads the settings for a command.
+    /// Creates the context of a command, and reads the settings.
     ///
     /// # Errors
-    /// They are none.
+    /// The settings are invalid.
     pub fn new(
         command: &'static Command,
         given: Given,
@@ -181,27 +182,27 @@ impl<'s, 't> Session<'s, 't> {
         })
     }
 
-    /// Says what comes before anything else.
+    /// Prints the notices that precede all other output.
     pub fn begin_talk(&mut self) {
         for words in std::mem::take(&mut self.intro) {
             self.t.complain(&format!("{}{words}\n", self.prefix));
         }
     }
 
-    /// Keeps a warning for the end.
+    /// Defers a warning until the end.
     pub fn warn_later(&mut self, words: &str) {
         if !self.outro.iter().any(|known| known == words) {
             self.outro.push(words.to_owned());
         }
     }
 
-    /// Says what was kept.
+    /// Prints the deferred warnings.
     pub fn end_talk(&mut self) {
         self.begin_talk();
         std::mem::take(&mut self.outro).iter().for_each(|words| self.warn(words));
     }
 
-    /// Prints for people, a line at a time. `-qq` leaves that out.
+    /// Prints a message, with the prefix on each line. `-qq` suppresses it.
     pub fn say(&mut self, words: &str) {
         self.begin_talk();
         if self.given.count("quiet") < 2 {
@@ -210,27 +211,27 @@ impl<'s, 't> Session<'s, 't> {
         }
     }
 
-    /// The same on standard error, always.
+    /// Prints a message on standard error, even with `-qq`.
     pub fn warn(&mut self, words: &str) {
         self.begin_talk();
         let lines: String = words.split('\n').map(|line| format!("{}{line}\n", self.prefix)).collect();
         self.t.complain(&lines);
     }
 
-    /// Says why something failed, and what is left of it.
+    /// Prints a failure's messages, and returns the failure without them.
     pub fn say_fail(&mut self, fail: Fail) -> Fail {
         let Fail { code, lines } = fail;
         lines.into_iter().for_each(|line| self.warn(&line));
         Fail::said(code)
     }
 
-    /// Bad arguments.
+    /// Creates a usage error.
     pub fn usage(&self, words: impl Into<String>) -> Fail {
         let usage = format!("Run `{} --help' for more information.", self.command.name);
         Fail { code: 3, lines: vec![words.into(), usage] }
     }
 
-    /// An argument that its option does not take.
+    /// Creates the error for an invalid option argument.
     pub fn bad_argument(&mut self, option: &str, text: &str, why: Option<&str>) -> Fail {
         self.intro.clear();
         let lines = [
@@ -240,7 +241,7 @@ impl<'s, 't> Session<'s, 't> {
         Fail { code: 3, lines: why.map(str::to_owned).into_iter().chain(lines).collect() }
     }
 
-    /// Arguments that are none for this command.
+    /// Reports that the arguments match no form of the command.
     pub fn syntax(&mut self) -> Fail {
         self.intro.clear();
         let name = self.command.name;
@@ -255,7 +256,7 @@ impl<'s, 't> Session<'s, 't> {
         Fail::said(3)
     }
 
-    /// Asks a question that is answered with `y` or `n`. `--yes` does, and `-qq` says no.
+    /// Prompts for `y` or `n`. `--yes` answers yes, and `-qq` answers no.
     pub fn is_sure(&mut self, question: &str) -> bool {
         self.begin_talk();
         if self.given.has("yes") || self.given.count("quiet") > 1 {
@@ -270,7 +271,7 @@ impl<'s, 't> Session<'s, 't> {
         line.trim().eq_ignore_ascii_case("y") || line.trim().eq_ignore_ascii_case("yes")
     }
 
-    /// `--alloc` or `--contiguous`
+    /// Returns the allocation policy from `--alloc` or `--contiguous`.
     pub fn policy(&self) -> Option<Allocation> {
         let contiguous = self.given.is_yes("contiguous");
         let contiguous =
@@ -278,20 +279,21 @@ impl<'s, 't> Session<'s, 't> {
         self.given.value("alloc").and_then(|name| name.parse().ok()).or(contiguous)
     }
 
-    /// Where new extents may go, by the operands that name PVs.
+    /// Returns where new extents may be allocated, according to the PV operands.
     ///
     /// # Errors
-    /// One of them names none of the group.
+    /// An operand names no PV of the VG.
     pub fn choice(&self, group: &VolumeGroup, pvs: &[&str]) -> Done<Choice> {
         Ok(Choice::parse(group, pvs)?.with_sites(&self.conf.list("allocation/cling_tag_list")))
     }
 
-    /// Nothing is to be changed.
+    /// Whether the command runs in test mode, in which nothing is changed.
     pub fn is_test(&self) -> bool {
         self.given.has("test") || self.conf.is_on("global/test")
     }
 
-    /// What devices say. A PV that is not there has no name: another disk may have the one that it had.
+    /// Reads the labels and metadata on `devices`. A missing PV gets no device name, because another disk may have its old name
+    /// now.
     pub fn read(&mut self, devices: Vec<Arc<dyn Device>>) -> Looked {
         let mut looked = look::look_with(devices, look::LIMIT, &self.rules);
         self.close_attached(&looked);
@@ -317,7 +319,7 @@ impl<'s, 't> Session<'s, 't> {
         looked
     }
 
-    /// Has a group that is to be written say where its missing PVs were last, unless another PV of it is there now.
+    /// Restores the last known device names of missing PVs before a VG is written, unless another of its PVs has that name now.
     pub fn note_last_seen(&self, group: &mut VolumeGroup) {
         for at in 0..group.pvs.len() {
             let name = self.last_seen.get(&group.pvs[at].uuid).filter(|_| group.pvs[at].device == UNKNOWN);
@@ -327,7 +329,7 @@ impl<'s, 't> Session<'s, 't> {
         }
     }
 
-    /// Says which devices lack a part of their PVs.
+    /// Warns about devices that are smaller than their PVs.
     pub fn tell_smaller(&mut self, looked: &Looked) {
         for pv in looked.survey.groups.iter().flat_map(|found| &found.group.pvs) {
             let Some(device) = looked.place(pv.uuid).and_then(|at| looked.devices.get(at)) else { continue };
@@ -342,7 +344,7 @@ impl<'s, 't> Session<'s, 't> {
         }
     }
 
-    /// Says once which PVs of a group are missing.
+    /// Warns about a VG's missing PVs, once per VG.
     pub fn tell_missing(&mut self, group: &VolumeGroup) {
         if self.told.contains(&group.uuid.to_string()) {
             return;
@@ -364,7 +366,7 @@ impl<'s, 't> Session<'s, 't> {
         }
     }
 
-    /// Who writes a text now.
+    /// Returns the creator information for metadata that is written now.
     pub fn made(&self) -> Made {
         let system = rustix::system::uname();
         let text = |text: &std::ffi::CStr| text.to_string_lossy().into_owned();
@@ -380,10 +382,10 @@ impl<'s, 't> Session<'s, 't> {
         made.at(tool::time::now(), self.local)
     }
 
-    /// Makes a change of a group, and prints what there is to know about it.
+    /// Plans a change to a VG, and prints the planner's notices.
     ///
     /// # Errors
-    /// It is refused.
+    /// The change is refused.
     pub fn plan<T>(&mut self, change: impl FnOnce(&mut Occasion<'_>) -> Result<T, Refusal>) -> Done<T> {
         let (mut random, host) = (reactor::SystemEntropy, self.made().host);
         let mut occasion = Occasion::new(&mut random, tool::time::now(), &host);
@@ -394,7 +396,7 @@ impl<'s, 't> Session<'s, 't> {
     }
 }
 
-/// How the machine's clocks differ from UTC, from a moment and how they show it.
+/// Derives the host's UTC offset from a timestamp and its local representation.
 fn local(now: u64, shown: &str) -> LocalTime {
     let offsets = (-56..=56).map(|quarters| LocalTime { offset_seconds: quarters * 900 });
     offsets.into_iter().find(|local| local.short(now).starts_with(shown)).unwrap_or_default()

@@ -1,29 +1,30 @@
-//! Sizes as reports and messages show them.
+//! Formats sizes for reports and messages.
 
-/// What `--units` says.
+/// The value of `--units`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Units {
-    /// Of one unit; `None`: the largest one of which there is a whole one.
+    /// The number of bytes per unit. `None` selects the largest unit that does not exceed the size.
     factor: Option<f64>,
-    /// What stands behind the number.
+    /// The unit suffix.
     letter: char,
-    /// 1000 in the place of 1024.
+    /// Use powers of 1000 instead of 1024.
     is_decimal: bool,
-    /// `<` where a number was rounded up.
+    /// Prefix a number with `<` if it was rounded up.
     is_marked: bool,
-    /// Whether the letter is shown.
+    /// Whether the suffix is shown.
     pub has_suffix: bool,
 }
 
 const LETTERS: &str = "kmgtpe";
 
 impl Units {
-    /// Where nobody says anything else.
+    /// Returns the default units.
     pub fn usual() -> Units {
         Units { factor: None, letter: 'r', is_decimal: false, is_marked: true, has_suffix: true }
     }
 
-    /// `r`, `h`, `b`, `s` and the letters of sizes; capitals stand for powers of 1000. A number before it makes a unit of so many.
+    /// Parses `r`, `h`, `b`, `s` or a size letter. Capitals select powers of 1000. A leading number defines a custom unit of that
+    /// multiple.
     pub fn parse(text: &str) -> Option<Units> {
         let letter = text.chars().last()?;
         let number = &text[..text.len() - letter.len_utf8()];
@@ -46,12 +47,12 @@ impl Units {
         Some(Units { factor: Some(factor * number), letter: 'U', ..units })
     }
 
-    /// As in a column: `8.00m`, `<8.39M`, `0`.
+    /// Formats a size for a column: `8.00m`, `<8.39M`, `0`.
     pub fn short(&self, sectors: u64) -> String {
         self.shown(sectors, |letter| letter.to_string(), " ")
     }
 
-    /// As in a sentence: `8.00 MiB`, `0   `.
+    /// Formats a size for a sentence: `8.00 MiB`, `0   `.
     pub fn long(&self, sectors: u64) -> String {
         let unit = |letter: char| match letter {
             'B' => " B".to_owned(),
@@ -66,7 +67,7 @@ impl Units {
     fn shown(&self, sectors: u64, unit: impl Fn(char) -> String, nothing: &str) -> String {
         let bytes = sectors as f64 * 512.0;
         let suffix = |letter: char| if self.has_suffix { unit(letter) } else { String::new() };
-        // Where each size has a unit of its own, it is always shown.
+        // If the unit is chosen per size, the suffix is always shown.
         let own = &unit;
         if let Some(factor) = self.factor {
             let number = bytes / factor;

@@ -1,4 +1,4 @@
-//! `pvcreate` and `pvremove`, and the PVs that `vgcreate` and `vgextend` make.
+//! `pvcreate` and `pvremove`, and the creation of PVs by `vgcreate` and `vgextend`.
 
 use clvm_metadata::Uuid;
 use clvm_metadata::label::{Label, Plan};
@@ -10,20 +10,20 @@ use crate::session::{Done, Fail, Session};
 use crate::units::Units;
 use crate::world::World;
 
-/// How new PVs are made.
+/// The options for creating PVs.
 pub struct Wish {
     plan: Plan,
     /// `--setphysicalvolumesize`, in bytes.
     bytes: Option<u64>,
-    /// In the place of a new one.
+    /// The UUID to use instead of a random one.
     uuid: Option<Uuid>,
 }
 
 impl Wish {
-    /// As the options say.
+    /// Reads the options from the command line and lvm.conf.
     ///
     /// # Errors
-    /// They do not fit together.
+    /// The options are inconsistent.
     pub fn of(session: &Session<'_, '_>) -> Done<Wish> {
         let given = &session.given;
         let bytes = |name: &str, usual: char| given.sectors(name, usual).map(|sectors| sectors * 512);
@@ -53,7 +53,7 @@ impl Wish {
             let known = group.pvs.iter().find(|pv| pv.uuid == uuid);
             let known =
                 known.ok_or_else(|| Fail::failed(format!("Can't find uuid {uuid} in backup file {file}")))?;
-            // Extents begin where they did.
+            // Keep the extents at their original offset.
             plan = Plan {
                 alignment: 512,
                 alignment_offset: 0,
@@ -78,7 +78,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
             Err(fail) => done = Err(session.say_fail(fail)),
         }
     }
-    // All or none, as for lvm2.
+    // As in lvm2, create either all PVs or none.
     done?;
     let planned = plan(session, &world, &names, &wish)?;
     write(session, &world, &planned)
@@ -126,17 +126,18 @@ fn check(session: &mut Session<'_, '_>, world: &World, name: &str, wish: &Wish) 
     Ok(())
 }
 
-/// The name of a group that is not visible.
+/// The name shown for a VG whose metadata is not visible.
 pub const UNKNOWN_GROUP: &str = "[unknown]";
 
-/// The group of the PV on a device. A label may say that it is in use although no metadata of its group can be seen.
+/// Returns the name of the VG that owns the PV on a device. A label may be marked as in use even if no metadata of its VG is
+/// visible.
 pub fn owner_name(world: &World, at: usize) -> Option<String> {
     let label = world.looked.label(at)?;
     let owner = world.looked.owner(label.uuid).map(|group| group.name.clone());
     owner.or_else(|| (label.is_used() == Some(true)).then(|| UNKNOWN_GROUP.to_owned()))
 }
 
-/// Refuses a PV that active volumes lie on, even with `-ff`. An ignored duplicate has none.
+/// Refuses a PV that holds active volumes, even with `-ff`. An ignored duplicate holds none.
 fn check_inactive(world: &World, at: usize) -> Done {
     let Some(pv) = world.looked.found[at].as_ref().map(|found| found.label.uuid) else { return Ok(()) };
     let Some(group) = world.looked.owner(pv) else { return Ok(()) };
@@ -159,12 +160,12 @@ fn check_inactive(world: &World, at: usize) -> Done {
     )))
 }
 
-/// Refuses a device whose label has changed since the scan: a machine that does not take the global lock may have written it.
+/// Refuses a device whose label has changed since the scan: a host that does not take the global lock may have written it.
 fn check_unchanged(world: &World, at: usize) -> Done {
     let (device, scanned) = (&world.looked.devices[at], world.looked.label(at));
     let name = device.name();
     let now = look::scan(&**device).map_err(|e| Fail::failed(format!("{name}: {e}")))?.ok();
-    // The scan ignores the label of a member of an array.
+    // The scan ignores the label on a RAID array member.
     let is_member = |label: &Label| {
         let checks = signatures::ArrayChecks { md_start: true, md_end: true, firmware: true };
         scanned.is_none()
@@ -179,14 +180,14 @@ fn check_unchanged(world: &World, at: usize) -> Done {
     )))
 }
 
-/// Whether nobody would lose a device that becomes another thing.
+/// Checks that the device is not in use, for example by a mounted file system.
 fn check_free(name: &str) -> Done {
     match clvm_store::is_used(name.as_ref()) {
         Ok(true) => {
             let words = format!("Can't open {name} exclusively.  Mounted filesystem?");
             Err(Fail { code: 5, lines: vec![words, format!("Cannot use {name}: device is in use")] })
         }
-        // One of the node daemon's is no file.
+        // The check fails for the node daemon's devices, which have no device file.
         _ => Ok(()),
     }
 }
@@ -200,10 +201,10 @@ pub struct PlannedPv {
     wipe: Vec<Signature>,
 }
 
-/// Plans PVs on devices that were checked, and asks about their signatures. Nothing is written.
+/// Plans PVs on devices that have been checked, and asks before wiping signatures. Nothing is written.
 ///
 /// # Errors
-/// One of them has something else on it that is to be kept, or is too small.
+/// A device has a signature that the user wants to keep, or is too small.
 pub fn plan(
     session: &mut Session<'_, '_>,
     world: &World,
@@ -216,13 +217,13 @@ pub fn plan(
         let at = world.looked.device(name).ok_or_else(|| Fail::failed(world.no_device(name)))?;
         let device = &*world.looked.devices[at];
         let found = signatures::find(device).map_err(|e| Fail::failed(format!("{name}: {e}")))?;
-        // The label of a PV that is made anew is written over.
+        // An existing PV label needs no wiping, because the new label overwrites it.
         let found: Vec<Signature> =
             found.into_iter().filter(|signature| signature.name != "LVM2_member").collect();
         for signature in &found {
             let signs =
                 format!("{} signature detected on {name} at offset {}", signature.name, signature.offset);
-            // lvm2 does not take a partitioned disk, even with --force.
+            // lvm2 does not accept a partitioned disk, even with --force.
             let is_forced = session.given.has("force") && !["dos", "gpt"].contains(&signature.name);
             if !is_forced && !session.is_sure(&format!("WARNING: {signs}. Wipe it? [y/n]: ")) {
                 let lines = [

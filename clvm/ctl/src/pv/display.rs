@@ -47,7 +47,7 @@ fn in_group(session: &mut Session<'_, '_>, row: &Row<'_>, view: &View<'_>, at: u
         ));
     }
     let left = pv.dev_size.saturating_sub(view.sectors(count.into()));
-    // What comes before the extents is not missed.
+    // The space before the first extent is not in itself reported as unusable.
     let unusable = if left > pv.pe_start { left } else { 0 };
     let long = |sectors: u64| session.units.long(sectors);
     let device = if left > 0 {
@@ -97,7 +97,7 @@ fn in_group(session: &mut Session<'_, '_>, row: &Row<'_>, view: &View<'_>, at: u
     }
 }
 
-/// A PV without a group.
+/// Prints an orphan PV.
 fn alone(session: &mut Session<'_, '_>, row: &Row<'_>) {
     let Some((at, found)) = row.device.zip(row.found()) else { return };
     let (name, sectors) = (row.world.looked.devices[at].name(), found.label.device_bytes / 512);

@@ -13,10 +13,10 @@ use clvm_volume::group::resize_pv;
 use crate::locks::Locks;
 use crate::session::{Done, Fail, Session};
 
-/// Locks all PVs without a group.
+/// Takes the global lock, which protects all orphan PVs.
 ///
 /// # Errors
-/// Somebody else has them.
+/// Another command holds the lock.
 pub fn lock_all(session: &mut Session<'_, '_>) -> Done<Locks> {
     session.lock_global()
 }
@@ -61,7 +61,7 @@ fn resize_one(session: &mut Session<'_, '_>, name: &str) -> Done {
     let real = world.looked.devices[at].size_bytes();
     let (metadata, lost): (Vec<_>, Vec<_>) = found.label.metadata.iter().partition(|area| area.end() <= real);
     if !lost.is_empty() && !metadata.is_empty() && !session.is_test() {
-        // No change of the group could be written there.
+        // Drop the area beyond the device's end first, because no commit could write to it.
         write(session, &world, name, &Label { metadata, ..found.label.clone() })?;
         session
             .warn(&format!("WARNING: {name}: its second metadata area lay beyond its end, and is given up."));
@@ -92,14 +92,14 @@ fn resize_one(session: &mut Session<'_, '_>, name: &str) -> Done {
     let moves_away = moves && label.data_area().end() >= found.label.data_area().end();
     if let Some(group) = group {
         let next = resize_pv(group, name, bytes / 512, label.data_area().end() / 512)?;
-        // Extents and a metadata area never lie on each other, wherever the power goes.
+        // Order the writes so that extents never overlap a metadata area, even after a power failure.
         if moves_away {
             write(session, &world, name, &label)?;
             let world = session.look()?;
             session.commit(&world, Some(group), Some(&next))?;
         } else {
             session.commit(&world, Some(group), Some(&next))?;
-            // With the new text.
+            // Rescan, so that the moved area gets the new metadata.
             let fresh = moves.then(|| session.look()).transpose()?;
             write(session, fresh.as_ref().unwrap_or(&world), name, &label)?;
         }

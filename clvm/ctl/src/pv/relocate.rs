@@ -36,7 +36,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
         ));
     }
     if matches!(world.states.daemon, Daemon::Absent) {
-        // Nobody writes to the volumes, and nobody copies while they do.
+        // Without a daemon, no volume is being written, so the command can copy the extents itself.
         return alone(session, &world, group, &operands);
     }
     let next = planned(session, group, &operands)?;
@@ -54,7 +54,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
         // Only hidden volumes without users, such as the pool metadata spare. The daemon would never start this move.
         return alone(session, &world, group, &operands);
     }
-    // The daemon copies what is in use.
+    // The daemon moves only active volumes, so activate the others temporarily.
     let idle: Vec<String> = users
         .into_iter()
         .filter(|lv| group.lv(lv).is_some_and(|lv| world.states.active(lv).is_none()))
@@ -80,7 +80,7 @@ fn is_newly_locked(before: &VolumeGroup, lv: &LogicalVolume) -> bool {
     lv.flags.has(&Flags::LOCKED) && before.lv(&lv.name).is_some_and(|old| !old.flags.has(&Flags::LOCKED))
 }
 
-/// The volumes for users that lie on an LV.
+/// Returns the visible volumes that are stacked on an LV.
 fn above(group: &VolumeGroup, name: &str) -> Vec<String> {
     let mut all = vec![name];
     let mut seen = 0;
@@ -98,14 +98,14 @@ fn above(group: &VolumeGroup, name: &str) -> Vec<String> {
     visible.map(|(lv, _)| lv.name.clone()).filter(|lv| all.contains(&lv.as_str())).collect()
 }
 
-/// The PV and the ranges of `PV[:RANGE]...`. Names have colons, too: those of remote disks, and of paths to a target.
+/// Splits `PV[:RANGE]...` into the PV and its ranges. The names of remote disks and of target paths contain colons too.
 fn source(operand: &str, is_known: impl Fn(&str) -> bool) -> (&str, &str) {
     let splits = operand.match_indices(':').map(|(at, _)| (&operand[..at], &operand[at + 1..]));
     let splits: Vec<(&str, &str)> = splits.chain([(operand, "")]).collect();
     splits.iter().rfind(|(name, _)| is_known(name)).copied().unwrap_or(splits[0])
 }
 
-/// Which extents leave, and where they may go.
+/// Plans the move: which extents are moved, and where they may be allocated.
 fn planned(session: &mut Session<'_, '_>, group: &VolumeGroup, operands: &[String]) -> Done<VolumeGroup> {
     let (device, ranges) = source(&operands[0], |name| group.pvs.iter().any(|pv| pv.device == name));
     let from = group.pvs.iter().position(|pv| pv.device == device);
@@ -132,7 +132,7 @@ fn planned(session: &mut Session<'_, '_>, group: &VolumeGroup, operands: &[Strin
     session.plan(|occasion| begin(group, &wish, occasion))
 }
 
-/// Copies the extents itself: nothing of the group is in use.
+/// Moves the extents without the daemon. The moved extents must not be in use.
 fn alone(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, operands: &[String]) -> Done {
     group.lvs.iter().try_for_each(|lv| crate::change::check_kernel(world, group, lv))?;
     let next = planned(session, group, operands)?;
@@ -140,7 +140,7 @@ fn alone(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, oper
     if session.is_test() {
         return Ok(());
     }
-    // The places that are copied to belong to the move until it is over: nobody else takes them.
+    // Commit the move first, which reserves the destination extents until it ends.
     session.commit(world, Some(group), Some(&next))?;
     let fresh = session.read(world.looked.devices.clone());
     let world = World {
@@ -156,7 +156,7 @@ fn alone(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, oper
     copied
 }
 
-/// Bytes that are copied at a time.
+/// The number of bytes copied at a time.
 const PIECE_BYTES: u64 = 1 << 20;
 
 fn copy(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, name: &str, device: &str) -> Done {
@@ -195,12 +195,12 @@ fn copy(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup, name:
     Ok(())
 }
 
-/// How far a move is, in hundredths of a percent.
+/// Formats the progress of a move. `share` is in hundredths of a percent.
 fn moved(device: &str, share: u32) -> String {
     format!("{device}: Moved: {}.{:02}%", share / 100, share % 100)
 }
 
-/// Says how far the daemon is, until the move is over.
+/// Reports the daemon's progress until the move has finished.
 fn watch(session: &mut Session<'_, '_>, group: &str, name: &str, device: &str) -> Done {
     let seconds = session.given.number("interval").unwrap_or(15).max(1);
     let (mut last, mut waited) = (None, u64::MAX);
@@ -223,7 +223,7 @@ fn watch(session: &mut Session<'_, '_>, group: &str, name: &str, device: &str) -
     }
 }
 
-/// Without a PV: moves that were begun are watched to their end, or given up.
+/// Handles `pvmove` without a PV, or with `--abort`: watches existing moves until they finish, or aborts them.
 fn go_on(session: &mut Session<'_, '_>, operands: &[String]) -> Done {
     let world = session.look()?;
     if let Some(unknown) = operands.iter().find(|name| world.looked.device(name).is_none()) {
@@ -256,7 +256,7 @@ fn go_on(session: &mut Session<'_, '_>, operands: &[String]) -> Done {
         all.into_iter().filter(|(_, _, device)| operands.is_empty() || operands.contains(device))
     {
         if session.given.has("abort") || !runs {
-            // Where no daemon runs, nobody copies, and the next one begins anew.
+            // Without a daemon the move makes no progress. The next daemon restarts the copy.
             if session.given.has("abort") {
                 let (_locks, world) = session.begin(&[&group])?;
                 let group = session.group(&world, &group)?;

@@ -43,7 +43,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
         session.say("No matching physical volumes found");
         return Ok(());
     }
-    // The group that has all others is called #orphans_lvm2.
+    // The minimum width is the length of #orphans_lvm2, lvm2's pseudo-VG for orphan PVs.
     let names = world.looked.survey.groups.iter().map(|found| found.group.name.len());
     print(session, &lines, (in_use, used), names.max().unwrap_or(0).max(13) + 2);
     Ok(())
@@ -90,7 +90,7 @@ fn print(
     session.say(&text.join("\n"));
 }
 
-/// `pvscan --cache`: there is no cache to fill. With `-aay`, groups that are whole are activated.
+/// Implements `pvscan --cache`. There is no cache to update. With `-aay`, complete VGs are activated.
 fn online(session: &mut Session<'_, '_>) -> Done {
     let wanted = Wanted::of(session);
     if wanted.is_some() && activate::ignores_events(session) {
@@ -123,7 +123,7 @@ fn online(session: &mut Session<'_, '_>) -> Done {
     done
 }
 
-/// As it is under its lock: it may be another machine's by now.
+/// Activates a VG after rereading it under its lock, because another host may own it by now.
 fn activate_group(session: &mut Session<'_, '_>, name: &str, wanted: Wanted) -> Done {
     let (_locks, world) = session.begin(&[name])?;
     let group = session.group(&world, name)?;

@@ -1,4 +1,4 @@
-//! `pvs`, `vgs`, `lvs`, and what else is shown as a table.
+//! `pvs`, `vgs`, `lvs` and other tabular reports.
 
 pub mod fields;
 pub mod print;
@@ -36,7 +36,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// As settings of lvm.conf have it.
+    /// Returns the report's name in lvm.conf settings.
     fn name(self) -> &'static str {
         match self {
             Kind::Vgs => "vgs",
@@ -47,7 +47,7 @@ impl Kind {
         }
     }
 
-    /// As JSON has it.
+    /// Returns the report's key in JSON output.
     fn key(self) -> &'static str {
         match self {
             Kind::Vgs => "vg",
@@ -58,7 +58,7 @@ impl Kind {
         }
     }
 
-    /// What may be left out before names of fields.
+    /// Returns the prefix that may be omitted from field names.
     pub fn usual(self) -> &'static str {
         match self {
             Kind::Vgs => "vg_",
@@ -95,7 +95,7 @@ pub fn pvs(session: &mut Session<'_, '_>) -> Done {
     run(session, kind)
 }
 
-/// Prints a report of what the operands name.
+/// Prints a report on the objects that the operands name.
 pub fn run(session: &mut Session<'_, '_>, kind: Kind) -> Done {
     let Some(wish) = wanted(session, kind)? else { return Ok(()) };
     let world = session.look()?;
@@ -109,19 +109,19 @@ pub fn run(session: &mut Session<'_, '_>, kind: Kind) -> Done {
     rows.done
 }
 
-/// What a report shows, in which order.
+/// The columns, order and selection of a report.
 pub struct Wish {
-    /// Its columns.
+    /// The columns.
     pub fields: Vec<&'static Field>,
-    /// Fields by which lines are sorted, and whether the largest one comes first.
+    /// The sort fields, each with whether its order is descending.
     pub order: Vec<(&'static Field, bool)>,
-    /// Which lines.
+    /// The row filter.
     pub select: Option<Select>,
-    /// Whether all lines are shown, with a field that says which are chosen.
+    /// Whether all rows are shown, with a field that marks the selected ones.
     pub shows_all: bool,
 }
 
-/// What each line is about: the narrowest thing that a field asks for.
+/// Returns the object type of each row: the most specific type that any field needs.
 fn about(kind: Kind, fields: impl Iterator<Item = &'static Field>) -> Done<About> {
     let (name, mut abouts) = (kind.key(), fields.map(|field| field.about).collect::<Vec<About>>());
     abouts.push(kind.about());
@@ -141,7 +141,7 @@ fn about(kind: Kind, fields: impl Iterator<Item = &'static Field>) -> Done<About
     }
 }
 
-/// The lines as the options want them.
+/// Filters, sorts and formats the rows according to the options.
 fn table(session: &Session<'_, '_>, wish: &Wish, kind: Kind, lines: Vec<Row<'_>>) -> String {
     let given = &session.given;
     let is_on = |name: &str, setting: &str| given.has(name) || session.conf.is_on(setting);
@@ -199,7 +199,7 @@ fn table(session: &Session<'_, '_>, wish: &Wish, kind: Kind, lines: Vec<Row<'_>>
     printer.print(&lines)
 }
 
-/// `report/compact_output` leaves out columns without a value.
+/// Implements `report/compact_output`, which omits empty columns.
 fn compact(fields: &mut Vec<&'static Field>, lines: &mut [Vec<Value>], style: &Style) {
     let is_empty = |at: usize| lines.iter().all(|line| line[at].show(style).is_empty());
     let empty: Vec<bool> = (0..fields.len()).map(is_empty).collect();
@@ -211,7 +211,7 @@ fn compact(fields: &mut Vec<&'static Field>, lines: &mut [Vec<Value>], style: &S
     }
 }
 
-/// Looks for what `--select` wants among lines of one kind, for commands that change things.
+/// Applies `--select` to rows of one kind, for commands other than reports.
 pub fn chosen<'v>(session: &Session<'_, '_>, kind: Kind, rows: Vec<Row<'v>>) -> Done<Vec<Row<'v>>> {
     let Some(text) = session.given.value("select") else { return Ok(rows) };
     if text.trim().is_empty() {
@@ -230,7 +230,7 @@ pub fn chosen<'v>(session: &Session<'_, '_>, kind: Kind, rows: Vec<Row<'v>>) -> 
 }
 
 impl Session<'_, '_> {
-    /// How values are shown.
+    /// Returns the formatting options for values.
     pub fn style(&self) -> Style {
         Style {
             units: self.units,

@@ -1,35 +1,35 @@
-//! Lines of reports: aligned, with separators, for shells, or as JSON.
+//! Formats reports: aligned, with separators, as shell variables, or as JSON.
 
 use serde_json::Value as Json;
 
 use super::fields::Field;
 use super::value::{Style, Value};
 
-/// How a report looks.
+/// The output format of a report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Form {
-    /// For people, and most programs.
+    /// Plain text, for people and most programs.
     Basic,
-    /// `json`: all values are strings. `json_std`: numbers and lists are what they are.
+    /// JSON. With `json`, all values are strings. With `json_std`, numbers and lists have their native types.
     Json {
-        /// The second one.
+        /// Whether the format is `json_std`.
         is_plain: bool,
-        /// What the lines are about: `lv`.
+        /// The object type of the rows, such as `lv`.
         kind: &'static str,
     },
 }
 
-/// See the module.
+/// Formats the rows of a report.
 pub struct Printer<'p> {
-    /// Columns.
+    /// The columns.
     pub fields: &'p [&'static Field],
-    /// How values are shown.
+    /// The formatting options for values.
     pub style: &'p Style,
-    /// How the report looks.
+    /// The output format.
     pub form: Form,
     /// `--noheadings` was not given.
     pub has_headings: bool,
-    /// `--separator`, without which columns are aligned.
+    /// `--separator`. Without it, columns are aligned.
     pub separator: Option<&'p str>,
     /// `--aligned`
     pub is_aligned: bool,
@@ -39,14 +39,14 @@ pub struct Printer<'p> {
     pub is_quoted: bool,
     /// `--rows`
     pub is_turned: bool,
-    /// `--unbuffered`: columns are as wide as the first line needs.
+    /// `--unbuffered` was not given. With that option, the first row determines the column widths.
     pub is_buffered: bool,
-    /// Before each line.
+    /// The prefix of each line.
     pub prefix: &'p str,
 }
 
 impl Printer<'_> {
-    /// The whole report.
+    /// Formats the whole report.
     pub fn print(&self, lines: &[Vec<Value>]) -> String {
         if let Form::Json { is_plain, kind } = self.form {
             return self.json(lines, is_plain, kind);
@@ -87,7 +87,7 @@ impl Printer<'_> {
         headings.chain(lines).collect()
     }
 
-    /// What columns need for these lines.
+    /// Returns the column widths that these rows need.
     fn widths(&self, lines: &[Vec<String>]) -> Vec<usize> {
         let one = |(at, field): (usize, &&Field)| {
             let widest = lines.iter().map(|line| line[at].chars().count()).max().unwrap_or(0);
@@ -128,7 +128,7 @@ impl Printer<'_> {
         )
     }
 
-    /// As the standard has values.
+    /// Converts a value for `json_std`.
     fn plain(&self, value: &Value, field: &Field) -> Json {
         match value {
             Value::Blank if field.is_right => Json::Null,

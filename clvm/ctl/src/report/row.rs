@@ -1,4 +1,4 @@
-//! A line of a report: what it is about.
+//! The objects that a report row describes.
 
 use clvm_metadata::scan::FoundPv;
 use clvm_metadata::vg::{PhysicalVolume, Segment};
@@ -6,52 +6,52 @@ use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::world::{View, World};
 
-/// See the module.
+/// A report row: references to the objects from which its fields are computed.
 #[derive(Clone, Copy)]
 pub struct Row<'v> {
-    /// All that is known.
+    /// The state of the system.
     pub world: &'v World,
-    /// A group.
+    /// The VG.
     pub view: Option<&'v View<'v>>,
-    /// An LV, by its place.
+    /// The index of the LV in the VG.
     pub lv: Option<usize>,
-    /// A segment of it.
+    /// The index of the segment in the LV.
     pub segment: Option<usize>,
-    /// A PV of the group, by its place.
+    /// The index of the PV in the VG.
     pub pv: Option<usize>,
-    /// A device, by its place.
+    /// The index of the device.
     pub device: Option<usize>,
-    /// Extents of the PV that belong together: the first one, and their number.
+    /// A contiguous range of the PV's extents: the first extent and the count.
     pub extents: Option<(u32, u32)>,
 }
 
 impl<'v> Row<'v> {
-    /// One about nothing yet.
+    /// Creates a row that refers to at most a VG.
     pub fn of(world: &'v World, view: Option<&'v View<'v>>) -> Row<'v> {
         Row { world, view, lv: None, segment: None, pv: None, device: None, extents: None }
     }
 
-    /// Its group.
+    /// Returns the row's VG.
     pub fn group(&self) -> Option<&'v VolumeGroup> {
         self.view.map(|view| view.group)
     }
 
-    /// Its LV.
+    /// Returns the row's LV.
     pub fn lv(&self) -> Option<&'v LogicalVolume> {
         self.group()?.lvs.get(self.lv?)
     }
 
-    /// Its segment; of an LV alone, the first one.
+    /// Returns the row's segment, or the LV's first segment if the row has none.
     pub fn segment(&self) -> Option<&'v Segment> {
         self.lv()?.segments.get(self.segment.unwrap_or(0))
     }
 
-    /// Its PV.
+    /// Returns the row's PV.
     pub fn pv(&self) -> Option<&'v PhysicalVolume> {
         self.group()?.pvs.get(self.pv?)
     }
 
-    /// The label of its device.
+    /// Returns the scanned label and metadata areas of the row's device.
     pub fn found(&self) -> Option<&'v FoundPv> {
         self.world.looked.found.get(self.device?)?.as_ref()
     }

@@ -1,4 +1,4 @@
-//! The lines of a report, before anything is left out or sorted.
+//! Builds the rows of a report, before filtering and sorting.
 
 use clvm_metadata::survey::Fault;
 
@@ -9,15 +9,15 @@ use crate::chosen::{Chosen, groups, lvs, pvs};
 use crate::session::{Done, Session};
 use crate::world::{View, World};
 
-/// Lines, and whether all that was named was found.
+/// The rows of a report, and whether all operands were found.
 pub struct Rows<'v> {
-    /// In the order in which they were found.
+    /// The rows, in the order in which they were found.
     pub lines: Vec<Row<'v>>,
-    /// What was not found was said.
+    /// An error if an operand was not found. The error has already been printed.
     pub done: Done,
 }
 
-/// What the operands of a report name, with a line for each thing that it is about.
+/// Resolves a report's operands, and returns one row for each object of type `about`.
 pub fn rows<'v>(
     session: &mut Session<'_, '_>,
     world: &'v World,
@@ -57,7 +57,7 @@ pub fn rows<'v>(
     Rows { lines, done }
 }
 
-/// Names the disks whose copy of a group's metadata is corrupt, while another copy is still intact.
+/// Warns about disks with a corrupt copy of a VG's metadata, while another copy is still intact.
 fn warn_of_corruption(session: &mut Session<'_, '_>, world: &World, view: &View<'_>) {
     let name = &view.group.name;
     for finding in world.looked.group(view.group.uuid).iter().flat_map(|found| &found.findings) {
@@ -71,7 +71,7 @@ fn warn_of_corruption(session: &mut Session<'_, '_>, world: &World, view: &View<
     }
 }
 
-/// The lines of one group, LV or PV (as `kind` says), in a report that has a line for each `about`.
+/// Expands one VG, LV or PV (according to `kind`) into one row for each object of type `about`.
 pub fn expand(row: Row<'_>, kind: Kind, about: About) -> Vec<Row<'_>> {
     match (kind, row.view) {
         (Kind::Vgs, Some(view)) => {
@@ -86,7 +86,7 @@ pub fn expand(row: Row<'_>, kind: Kind, about: About) -> Vec<Row<'_>> {
     }
 }
 
-/// The lines of a group.
+/// Returns the rows of a VG.
 fn of_group<'v>(world: &'v World, view: &'v View<'v>, about: About, lvs: Vec<usize>) -> Vec<Row<'v>> {
     let row = Row::of(world, Some(view));
     let of_lv = lvs.into_iter().map(|lv| Row { lv: Some(lv), ..row });
@@ -112,7 +112,7 @@ fn of_group<'v>(world: &'v World, view: &'v View<'v>, about: About, lvs: Vec<usi
     }
 }
 
-/// The extents of a PV: those of each LV, and the free ones between them.
+/// Returns a row for each extent range of a PV: the ranges of each LV, and the free ranges between them.
 pub fn segments(row: Row<'_>) -> Vec<Row<'_>> {
     let Some((view, pv)) = row.view.zip(row.pv) else {
         return vec![Row { extents: Some((0, 0)), ..row }];

@@ -7,7 +7,8 @@
 //!   value  = word | 'text' | "text" | "[" words "]" | "{" words "}"
 //! ```
 //!
-//! `[a,b]` is a list that has these words and no others, `{a,b}` one that has them all, with `||` in the place of `,` any of them.
+//! `[a,b]` matches a list with exactly these items, and `{a,b}` matches a list that contains them all. With `||` instead of `,`,
+//! any one item is enough.
 
 use std::ops::RangeInclusive;
 
@@ -20,7 +21,7 @@ use super::value::Value;
 use crate::options;
 use crate::session::{Done, Fail};
 
-/// Conditions within each other.
+/// The maximum nesting depth of conditions.
 const DEPTH_MAX: usize = 64;
 const OPERATORS: [(&str, Operator); 12] = [
     ("=~", Operator::Fits(true)),
@@ -47,24 +48,24 @@ enum Operator {
     AtMost,
 }
 
-/// What a field is compared with.
+/// The value that a field is compared with.
 enum Wanted {
     /// A value, and the time zone in case it is a time.
     Text(String, LocalTime),
     Regex(Regex),
-    /// The words, whether all of them have to be there, and whether others may be.
+    /// The items, whether all of them must be present, and whether other items are allowed.
     List(Vec<String>, bool, bool),
 }
 
-/// See the module.
+/// A parsed selection expression.
 pub enum Select {
-    /// All are true.
+    /// All conditions are true.
     All(Vec<Select>),
-    /// One is true.
+    /// At least one condition is true.
     Any(Vec<Select>),
-    /// It is not true.
+    /// The condition is false.
     Not(Box<Select>),
-    /// Of one field.
+    /// A comparison of one field with a value.
     #[expect(private_interfaces, reason = "nobody but this module looks into it")]
     Field(&'static Field, Operator, Wanted),
 }
@@ -77,14 +78,14 @@ struct Reader<'t> {
     depth: usize,
 }
 
-/// Lines for standard error.
+/// A parse result. The error holds the lines for standard error.
 type Parsed<T> = Result<T, Vec<String>>;
 
 impl Select {
-    /// Reads a condition; `usual` begins the names of fields that may be shortened.
+    /// Parses a selection. `usual` is the prefix that may be omitted from field names.
     ///
     /// # Errors
-    /// What is wrong, in lvm2's words.
+    /// The selection is invalid. The messages are lvm2's.
     pub fn parse(text: &str, usual: &str, local: LocalTime) -> Parsed<Select> {
         let mut reader = Reader { text, rest: text, usual, local, depth: 0 };
         if text.trim().is_empty() {
@@ -98,7 +99,7 @@ impl Select {
         Err(vec!["Expecting logical operator".to_owned(), wrong_at(rest), HELP.to_owned()])
     }
 
-    /// The fields that it is about.
+    /// Returns the fields that the selection refers to.
     pub fn fields(&self) -> Vec<&'static Field> {
         match self {
             Select::All(parts) | Select::Any(parts) => parts.iter().flat_map(Select::fields).collect(),
@@ -107,10 +108,10 @@ impl Select {
         }
     }
 
-    /// Rejects comparisons that make no sense for the type of their field. With `!=` or `!`, they would match every line.
+    /// Rejects comparisons that do not fit the type of their field. With `!=` or `!`, they would match every row.
     ///
     /// # Errors
-    /// There is such a comparison.
+    /// The selection contains such a comparison.
     pub fn check(&self, rows: &[Row<'_>]) -> Done {
         match self {
             Select::All(parts) | Select::Any(parts) => parts.iter().try_for_each(|part| part.check(rows)),
@@ -129,7 +130,7 @@ impl Select {
         }
     }
 
-    /// Whether it is true of a line.
+    /// Whether a row matches the selection.
     pub fn holds(&self, row: &Row<'_>) -> bool {
         match self {
             Select::All(parts) => parts.iter().all(|part| part.holds(row)),
@@ -275,7 +276,7 @@ impl<'t> Reader<'t> {
         Ok(Wanted::List(words, is_all, may_have_others))
     }
 
-    /// A regular expression. Without quotes, a single `|` and what stands in brackets belong to it.
+    /// Reads a regular expression. An unquoted one includes any single `|` and any parenthesized parts.
     fn pattern(&mut self, field: &Field) -> Parsed<String> {
         let rest = self.rest.trim_start();
         if rest.starts_with(['"', '\'']) {
@@ -296,7 +297,7 @@ impl<'t> Reader<'t> {
         Ok(rest[..end].to_owned())
     }
 
-    /// A value, with or without quotes.
+    /// Reads a quoted or unquoted value.
     fn word(&mut self, field: &Field) -> Parsed<String> {
         let rest = self.rest.trim_start();
         if let Some(quote) = rest.chars().next().filter(|c| *c == '"' || *c == '\'') {
@@ -319,7 +320,7 @@ impl<'t> Reader<'t> {
     }
 }
 
-/// The values of text fields that have only a few, each followed by lvm2's synonyms.
+/// The values of enumerated text fields, each followed by lvm2's synonyms.
 const ENUMERATIONS: &[(&[&str], &[&[&str]])] = &[
     (
         &["vg_permissions", "lv_permissions"],
@@ -341,7 +342,7 @@ const ENUMERATIONS: &[(&[&str], &[&[&str]])] = &[
     (&["lv_active"], &[&["active", "1", "yes"], &["", "0", "no"], &["unknown", "-1", "undefined", "undef"]]),
 ];
 
-/// `word` as the field shows it. None if the field never has that value: `!=` would then match every line.
+/// Returns `word` as the field shows it, or `None` if the field never has that value. `!=` would then match every row.
 fn canonical<'w>(field: &Field, word: &'w str) -> Option<&'w str> {
     match ENUMERATIONS.iter().find(|(fields, _)| fields.contains(&field.name)) {
         Some((_, values)) => {
@@ -351,7 +352,7 @@ fn canonical<'w>(field: &Field, word: &'w str) -> Option<&'w str> {
     }
 }
 
-/// Words that stand for a value that is not known.
+/// The words that denote an unknown value.
 const UNDEFINED: [&str; 4] = ["unknown", "undefined", "undef", "-1"];
 
 /// Why `value` cannot be compared in this way.
@@ -439,7 +440,8 @@ fn compare(value: &Value, operator: Operator, wanted: &Wanted) -> bool {
     }
 }
 
-/// The numbers that `text` stands for in a field with values like `value`. Only an incomplete time stands for more than one.
+/// Returns the range of numbers that `text` denotes in a field with values like `value`. Only a partial time denotes more than
+/// one number.
 fn range_of(value: &Value, text: &str, local: LocalTime) -> Option<RangeInclusive<f64>> {
     let size = || {
         options::size(text, 'm')

@@ -1,4 +1,4 @@
-//! What a field says, and how it is shown, compared and chosen by.
+//! Field values, and how they are formatted, sorted and selected.
 
 use std::cmp::Ordering;
 
@@ -6,47 +6,47 @@ use clvm_metadata::text::LocalTime;
 
 use crate::units::Units;
 
-/// See the module.
+/// The value of a field in one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// Nothing is known, or there is nothing to say.
+    /// The value is unknown or does not apply.
     Blank,
-    /// Words.
+    /// A string.
     Text(String),
-    /// A name that is shown in another way: in brackets.
+    /// An LV name: the form to display, in brackets if the LV is hidden, and the plain name.
     Named(String, String),
     /// A number.
     Number(i64),
-    /// A word in the place of a number.
+    /// A word that is displayed instead of a number.
     Word(&'static str, i64),
-    /// Sectors.
+    /// A size in sectors.
     Size(u64),
     /// Hundredths of a percent.
     Percent(u32),
-    /// Seconds since 1970.
+    /// Seconds since the Unix epoch.
     Time(u64),
-    /// A word where it is so, and nothing otherwise; `None`: nobody knows.
+    /// A yes/no value, displayed as the word if true and as blank if false. `None` means unknown.
     Is(Option<bool>, &'static str),
-    /// Several words, and what stands between them.
+    /// A list of words, and their separator.
     List(Vec<String>, char),
 }
 
-/// How values are shown.
+/// The formatting options for values.
 #[derive(Clone, Debug)]
 pub struct Style {
-    /// Of sizes.
+    /// The units of sizes.
     pub units: Units,
     /// `--binary`
     pub is_binary: bool,
-    /// Of times.
+    /// The time zone.
     pub local: LocalTime,
     /// `report/time_format`
     pub time_format: String,
 }
 
-/// A time as `report/time_format` wants it: the letters of strftime that are of use there.
+/// Formats a time according to `report/time_format`. Only the strftime conversions that are useful there are supported.
 fn time(seconds: u64, style: &Style) -> String {
-    // 2026-12-21 14:39:25 +0000, and Mon Dec 21 14:39:25 2026
+    // Examples: 2026-12-21 14:39:25 +0000, and Mon Dec 21 14:39:25 2026
     let (short, long) = (style.local.short(seconds), style.local.long(seconds));
     let (mut text, mut letters) = (String::new(), style.time_format.chars());
     while let Some(letter) = letters.next() {
@@ -81,28 +81,28 @@ fn time(seconds: u64, style: &Style) -> String {
 }
 
 impl Value {
-    /// From anything that may be missing.
+    /// Creates a text value, or a blank for `None`.
     pub fn text(text: Option<impl ToString>) -> Value {
         text.map_or(Value::Blank, |text| Value::Text(text.to_string()))
     }
 
-    /// The same for numbers.
+    /// Creates a number, or a blank for `None`.
     pub fn number(number: Option<impl Into<i64>>) -> Value {
         number.map_or(Value::Blank, |number| Value::Number(number.into()))
     }
 
-    /// The same for sizes.
+    /// Creates a size, or a blank for `None`.
     pub fn size(sectors: Option<impl Into<u64>>) -> Value {
         sectors.map_or(Value::Blank, |sectors| Value::Size(sectors.into()))
     }
 
-    /// Tags and the like, by the alphabet.
+    /// Creates an alphabetically sorted list, for example of tags.
     pub fn sorted(mut words: Vec<String>) -> Value {
         words.sort_unstable();
         Value::List(words, ',')
     }
 
-    /// As a report has it.
+    /// Formats the value for a report.
     pub fn show(&self, style: &Style) -> String {
         match self {
             Value::Blank => String::new(),
@@ -123,7 +123,7 @@ impl Value {
         }
     }
 
-    /// As a number, if it is one; nothing counts as 0, as for lvm2.
+    /// Returns the value as a number, if it is numeric.
     pub fn as_number(&self) -> Option<f64> {
         match self {
             Value::Number(number) | Value::Word(_, number) => Some(*number as f64),
@@ -134,7 +134,7 @@ impl Value {
         }
     }
 
-    /// As text that can be compared and chosen by.
+    /// Returns the value as text for sorting and selection.
     pub fn key(&self) -> String {
         match self {
             Value::Text(text) | Value::Named(_, text) => text.clone(),
@@ -146,12 +146,12 @@ impl Value {
         }
     }
 
-    /// For the order of a report.
+    /// Compares two values for sorting.
     pub fn order(&self, other: &Value) -> Ordering {
         match (self.as_number(), other.as_number()) {
             (Some(one), Some(other)) => one.total_cmp(&other),
             (None, None) => self.key().cmp(&other.key()),
-            // Nothing comes first.
+            // Blanks sort first.
             (None, Some(_)) => Ordering::Less,
             (Some(_), None) => Ordering::Greater,
         }

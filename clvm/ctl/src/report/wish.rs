@@ -1,4 +1,4 @@
-//! What a report is to show: `-o`, `-O`, `-S`, and the usual columns of lvm.conf.
+//! Determines the contents of a report from `-o`, `-O`, `-S` and the default columns in lvm.conf.
 
 use super::fields::{About, Field, all, find};
 use super::select::Select;
@@ -6,7 +6,7 @@ use super::value::Value;
 use super::{Kind, Wish};
 use crate::session::{Done, Fail, Session};
 
-/// Says whether a line is chosen, in a report that shows all of them.
+/// The special field that shows whether a row matches the selection. A report with this field shows all rows.
 const SELECTED: Field = Field {
     name: "selected",
     heading: "Selected",
@@ -17,10 +17,10 @@ const SELECTED: Field = Field {
     value: |_| Value::Blank,
 };
 
-/// Reads the options of a report; none where they ask for help, which was printed.
+/// Reads the options of a report. Returns `None` if they asked for help, which has been printed.
 ///
 /// # Errors
-/// A name is no field.
+/// A field name is unknown.
 pub fn wanted(session: &mut Session<'_, '_>, kind: Kind) -> Done<Option<Wish>> {
     let mut names: Vec<String> = Vec::new();
     let verbose = if session.given.has("verbose") { "_verbose" } else { "" };
@@ -80,7 +80,7 @@ fn unknown(what: &str, name: &str) -> Fail {
     Fail { code: 5, lines: vec![known, "Use -o help to see all fields.".to_owned()] }
 }
 
-/// The fields that a name stands for.
+/// Returns the fields that a name selects.
 fn columns(name: &str, kind: Kind) -> Done<Vec<&'static Field>> {
     if name == SELECTED.name {
         return Ok(vec![&SELECTED]);
@@ -96,7 +96,7 @@ fn columns(name: &str, kind: Kind) -> Done<Vec<&'static Field>> {
     }
 }
 
-/// All fields with what they say.
+/// Lists all fields with their descriptions.
 pub fn help() -> String {
     let mut text = String::new();
     for about in [About::Lv, About::Pv, About::Vg, About::Segment, About::PvSegment] {

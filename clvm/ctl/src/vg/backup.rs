@@ -32,7 +32,7 @@ pub fn backup(session: &mut Session<'_, '_>) -> Done {
                 let text = group.print(&Made { description, ..made.clone() }, Form::Backup(session.local));
                 std::fs::write(file.replace("%s", &name), text)
             }
-            // Also where no change makes one.
+            // Write the backup even if automatic backups are disabled.
             None => Backups::of(&session.conf)?.always(&session.conf).after(group, &stamp),
         };
         match written {
@@ -116,7 +116,7 @@ pub fn restore(session: &mut Session<'_, '_>) -> Done {
         }
     }
     if let Some(old) = old {
-        // Of two groups that are exchanged, a power cut could leave none.
+        // Keep the existing UUID: a power failure while replacing one VG with another could leave neither.
         next.uuid = old.uuid;
     }
     session.commit(&world, old, Some(&next))?;
@@ -124,7 +124,7 @@ pub fn restore(session: &mut Session<'_, '_>) -> Done {
     Ok(())
 }
 
-/// A group that has the name of `next` and PVs of it: somebody removed the group, and made it again.
+/// Finds a VG that has the name of `next` and shares PVs with it, which means that the VG was removed and recreated.
 fn made_anew<'w>(world: &'w World, next: &VolumeGroup) -> Done<Option<&'w VolumeGroup>> {
     let named: Vec<&'w VolumeGroup> = world
         .looked

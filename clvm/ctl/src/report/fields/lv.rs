@@ -1,4 +1,4 @@
-//! Of LVs.
+//! The report fields of LVs.
 
 use clvm_engine::api::Active;
 use clvm_metadata::LogicalVolume;
@@ -16,13 +16,13 @@ fn flag(row: &Row<'_>, flag: &Flags, word: &'static str) -> Value {
     Is(Some(row.lv().is_some_and(|lv| lv.flags.has(flag))), word)
 }
 
-/// The name of another LV, in brackets where users do not see it.
+/// Returns the name of a related LV, in brackets if that LV is hidden.
 fn named(row: &Row<'_>, other: Option<&LogicalVolume>) -> Value {
     let shown = |lv: &LogicalVolume| row.view.map(|view| Named(view.shown(&lv.name), lv.name.clone()));
     other.and_then(shown).unwrap_or(Blank)
 }
 
-/// The same without brackets.
+/// Returns the name of a related LV, without brackets.
 fn plain(other: Option<&LogicalVolume>) -> Value {
     Value::text(other.map(|lv| &lv.name))
 }
@@ -46,14 +46,14 @@ fn active<'v>(row: &Row<'v>) -> Option<&'v Active> {
     row.world.states.active(row.lv()?)
 }
 
-/// Whether it is in use; `None`: nobody asked.
+/// Whether the LV is active, or `None` if that is unknown.
 fn is_active(row: &Row<'_>) -> Option<bool> {
     let (group, lv) = row.group().zip(row.lv())?;
     let is_asked = !matches!(row.world.states.daemon, Daemon::Unasked | Daemon::Silent(_));
     is_asked.then(|| row.world.states.is_active(group, lv))
 }
 
-/// What only an active LV can tell.
+/// Returns a yes/no value that is known only for an active LV.
 fn of_active(row: &Row<'_>, word: &'static str, is_so: impl Fn(&Active) -> bool) -> Value {
     Is(active(row).map(is_so), word)
 }
@@ -67,7 +67,7 @@ fn attributes(row: &Row<'_>) -> Option<String> {
     Some(view.attributes.lv(lv, row.world.states.state(view.group, lv)))
 }
 
-/// The PV that extents leave.
+/// Returns the source PV of a pvmove.
 fn moved_from<'v>(row: &Row<'v>) -> Option<&'v clvm_metadata::vg::PhysicalVolume> {
     let lv = row.lv().filter(|lv| lv.flags.has(&Flags::PVMOVE))?;
     match lv.segments.first()?.parts().first()? {

@@ -1,4 +1,4 @@
-//! Every field of every report: one line each.
+//! The tables of all report fields.
 
 mod lv;
 mod pv;
@@ -9,23 +9,23 @@ mod vg;
 use super::row::Row;
 use super::value::Value;
 
-/// What a field is about. A report has a line for each of the narrowest things that its fields are about.
+/// The type of object that a field describes. A report has one row for each object of the most specific type among its fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum About {
-    /// A group.
+    /// A VG.
     Vg,
     /// An LV.
     Lv,
     /// A segment of an LV.
     Segment,
-    /// A device with a label.
+    /// A PV.
     Pv,
-    /// Extents of a PV that belong together.
+    /// A contiguous range of a PV's extents.
     PvSegment,
 }
 
 impl About {
-    /// As help has it.
+    /// Returns the heading in the help text.
     pub fn title(self) -> &'static str {
         match self {
             About::Vg => "Volume Group Fields",
@@ -36,7 +36,7 @@ impl About {
         }
     }
 
-    /// Stands for all fields of that kind: `vg_all`.
+    /// Returns the name that selects all fields of this type, such as `vg_all`.
     pub fn all(self) -> &'static str {
         match self {
             About::Vg => "vg_all",
@@ -48,22 +48,22 @@ impl About {
     }
 }
 
-/// A field.
+/// A report field.
 #[derive(Clone, Copy)]
 pub struct Field {
-    /// `lv_name`
+    /// The field's name, such as `lv_name`.
     pub name: &'static str,
-    /// Above its column.
+    /// The column heading.
     pub heading: &'static str,
-    /// Letters of the column, at least.
+    /// The minimum column width.
     pub width: usize,
-    /// Numbers and the like stand at the right.
+    /// Whether the column is right-aligned, as numbers are.
     pub is_right: bool,
-    /// What it is about.
+    /// The type of object that the field describes.
     pub about: About,
-    /// What it says.
+    /// The help text.
     pub words: &'static str,
-    /// Of a line.
+    /// Computes the field's value for a row.
     pub value: fn(&Row<'_>) -> Value,
 }
 
@@ -82,12 +82,12 @@ macro_rules! fields {
 }
 use fields;
 
-/// All of them.
+/// Returns all fields.
 pub fn all() -> impl Iterator<Item = &'static Field> {
     [lv::FIELDS, pv::FIELDS, vg::FIELDS, segment::FIELDS, segment::OF_PVS].into_iter().flatten()
 }
 
-/// The field that a name stands for; underscores may be left out, and so may the first part in the reports that it is usual in.
+/// Looks up a field by name. Underscores are optional, and so is the report's default prefix `usual`.
 pub fn find(name: &str, usual: &str) -> Option<&'static Field> {
     let plain = |name: &str| name.replace('_', "").to_ascii_lowercase();
     let wanted = plain(name);

@@ -1,4 +1,4 @@
-//! Of PVs and their devices.
+//! The report fields of PVs and their devices.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -29,13 +29,13 @@ fn extents(row: &Row<'_>, extents: impl Fn(&crate::world::View<'_>, usize) -> u3
     row.view.zip(row.pv).map_or(0, |(view, pv)| extents(view, pv).into())
 }
 
-/// Sectors of the device.
+/// Returns the size of the device in sectors.
 fn device_sectors(row: &Row<'_>) -> u64 {
     let device = row.device.and_then(|at| row.world.looked.devices.get(at));
     device.map_or(0, |device| device.size_bytes() / 512)
 }
 
-/// A PV without a group is all free.
+/// Converts a PV's extent count to a size. An orphan PV has no extents, and gets the size `alone`.
 fn sectors(row: &Row<'_>, count: impl Fn(&crate::world::View<'_>, usize) -> u32, alone: u64) -> Value {
     match row.view.filter(|_| row.pv.is_some()) {
         Some(view) => Size(view.sectors(extents(row, count))),
@@ -46,7 +46,7 @@ fn sectors(row: &Row<'_>, count: impl Fn(&crate::world::View<'_>, usize) -> u32,
 fn number(row: &Row<'_>, number: impl Fn(u64) -> u32) -> Value {
     let path = row.device.and_then(|at| row.world.looked.devices.get(at)).map(|device| device.name());
     let device = path.and_then(|path| fs::metadata(path).ok()).map(|known| known.rdev());
-    // A missing device has none, and a file is none.
+    // A missing device or a regular file has no device number.
     Value::text(Some(device.map_or(0, number)))
 }
 

@@ -1,10 +1,10 @@
-//! What LVs are to each other.
+//! Relationships between LVs.
 
 use clvm_metadata::vg::{Flags, Part, SegmentKind, Thin, ThinPool};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_volume::snapshot;
 
-/// The pool that an LV is.
+/// Returns the thin pool segment of an LV that is a pool.
 pub fn pool(lv: &LogicalVolume) -> Option<&ThinPool> {
     match &lv.segments.first()?.kind {
         SegmentKind::ThinPool(pool) => Some(pool),
@@ -12,7 +12,7 @@ pub fn pool(lv: &LogicalVolume) -> Option<&ThinPool> {
     }
 }
 
-/// What a thin volume is.
+/// Returns the thin segment of an LV that is a thin volume.
 pub fn thin(lv: &LogicalVolume) -> Option<&Thin> {
     match &lv.segments.first()?.kind {
         SegmentKind::Thin(thin) => Some(thin),
@@ -25,7 +25,7 @@ pub fn pool_of<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> Option<&'g Log
     group.lv(&thin(lv)?.pool)
 }
 
-/// What an LV is a snapshot of.
+/// Returns the origin of a snapshot.
 pub fn origin<'g>(group: &'g VolumeGroup, lv: &'g LogicalVolume) -> Option<&'g LogicalVolume> {
     let name = match snapshot::of_store(group, &lv.name) {
         Some(snapshot) => Some(&snapshot.origin),
@@ -44,7 +44,7 @@ pub fn snapshots<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> Vec<&'g Logi
     found
 }
 
-/// Origins, and what these are snapshots of.
+/// Returns the names of an LV's origin, that origin's origin, and so on.
 pub fn ancestors(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<String> {
     let (mut names, mut at) = (Vec::new(), lv.name.clone());
     while let Some(next) = group.lv(&at).and_then(|lv| origin(group, lv)) {
@@ -57,7 +57,7 @@ pub fn ancestors(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<String> {
     names
 }
 
-/// Snapshots, and those of them.
+/// Returns the names of an LV's snapshots, their snapshots, and so on.
 pub fn descendants(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<String> {
     let mut names: Vec<String> = snapshots(group, lv).into_iter().map(|lv| lv.name.clone()).collect();
     let mut at = 0;
@@ -72,7 +72,7 @@ pub fn descendants(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<String> {
     names
 }
 
-/// What an LV is a part of, and as what: of a raid `image` or `metadata`, of a pool `data` or `metadata`.
+/// Returns the parent of a sub-LV and its role there: `image` or `metadata` in a raid, `data` or `metadata` in a pool.
 pub fn part_of<'g>(
     group: &'g VolumeGroup,
     lv: &LogicalVolume,
@@ -137,7 +137,7 @@ pub fn layout(lv: &LogicalVolume) -> Vec<String> {
     words.iter().map(|&word| word.to_owned()).collect()
 }
 
-/// `lv_modules`: what of the kernel's device-mapper would be needed.
+/// `lv_modules`: the device-mapper targets that the kernel would need.
 pub fn modules(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<String> {
     let mut words: Vec<&str> = Vec::new();
     for segment in &lv.segments {

@@ -1,4 +1,4 @@
-//! Of segments.
+//! The report fields of segments.
 
 use clvm_metadata::vg::{Part, Segment, SegmentKind};
 
@@ -8,7 +8,7 @@ use crate::report::row::Row;
 use crate::report::value::Value::{self, Blank, Is, List, Number, Size, Text};
 use crate::world::type_name;
 
-/// Where a segment lies: names with their first extent, and how many there are of each.
+/// Returns the areas that a segment maps to: for each, the name, whether it is an LV, the first extent and the extent count.
 fn places(row: &Row<'_>, is_metadata: bool) -> Vec<(String, bool, u32, u32)> {
     let (Some(group), Some(segment)) = (row.group(), row.segment()) else { return Vec::new() };
     let lv = |name: &str| {
@@ -54,7 +54,7 @@ fn ranges(row: &Row<'_>, is_metadata: bool, between: char) -> Value {
     List(places(row, is_metadata).into_iter().map(shown).collect(), between)
 }
 
-/// Of the LV that a thin volume is in, or of the pool itself.
+/// Returns the pool that the LV is, or the pool that contains it.
 fn pool<'v>(row: &Row<'v>) -> Option<&'v clvm_metadata::vg::ThinPool> {
     let (group, lv) = row.group().zip(row.lv())?;
     relations::pool(lv).or_else(|| relations::pool(relations::pool_of(group, lv)?))
@@ -79,12 +79,12 @@ fn chunk(row: &Row<'_>) -> Value {
     Size(store.map(|snapshot| snapshot.chunk_size).or(pool).unwrap_or(0).into())
 }
 
-/// Extents, in sectors.
+/// Converts extents to a size in sectors.
 fn size(row: &Row<'_>, extents: u32) -> Value {
     row.view.map_or(Blank, |view| Size(view.sectors(extents.into())))
 }
 
-/// Of free extents, those of the PV.
+/// Returns the segment's extent count, or the length of a free range on a PV.
 fn count(row: &Row<'_>) -> u32 {
     let free = row.extents.filter(|_| row.lv.is_none()).map(|(_, count)| count);
     free.or(row.segment().map(|segment| segment.extent_count)).unwrap_or(0)

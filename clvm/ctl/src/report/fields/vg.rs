@@ -1,4 +1,4 @@
-//! Of groups.
+//! The report fields of VGs.
 
 use clvm_metadata::area::text_bytes_max;
 use clvm_metadata::scan::FoundArea;
@@ -9,13 +9,13 @@ use super::About::Vg;
 use crate::report::row::Row;
 use crate::report::value::Value::{self, Is, Number, Size, Text};
 
-/// Room for one more text in a metadata area, in sectors.
+/// Returns the free space for metadata in a metadata area, in sectors.
 pub fn free(area: &FoundArea) -> u64 {
     let used = area.kept().map_or(0, |copy| copy.place.bytes);
     text_bytes_max(area.area.bytes).saturating_sub(used) / 512
 }
 
-/// The metadata areas of a group's PVs.
+/// Returns the metadata areas of a VG's PVs.
 fn areas<'v>(row: &Row<'v>) -> Vec<&'v FoundArea> {
     let looked = &row.world.looked;
     let pvs = row.group().into_iter().flat_map(|group| &group.pvs);
@@ -23,7 +23,7 @@ fn areas<'v>(row: &Row<'v>) -> Vec<&'v FoundArea> {
     found.flat_map(|found| &found.areas).collect()
 }
 
-/// Areas that are in use.
+/// Whether a metadata area is in use, rather than ignored.
 pub fn is_used(area: &&&FoundArea) -> bool {
     !area.header.as_ref().is_ok_and(|header| header.is_ignored)
 }
@@ -32,7 +32,7 @@ fn flag(row: &Row<'_>, flag: &Flags, word: &'static str) -> Value {
     Is(Some(row.group().is_some_and(|group| group.flags.has(flag))), word)
 }
 
-/// Of a PV without a group, numbers are 0.
+/// Returns a numeric VG field, which is 0 for an orphan PV.
 fn number(row: &Row<'_>, number: impl Fn(&crate::world::View<'_>) -> u64) -> Value {
     Number(row.view.map_or(0, number).cast_signed())
 }
@@ -42,7 +42,7 @@ super::fields! { Vg;
     "vg_uuid" "VG UUID" 38 '<' "its name for life" |r| Value::text(r.group().map(|g| g.uuid));
     "vg_name" "VG" 0 '<' "its name" |r| Value::text(r.group().map(|g| &g.name));
     "vg_attr" "Attr" 5 '<' "writeable, resizeable, exported, partial, allocation policy, clustered or shared"
-        // Nobody writes to what is none.
+        // An orphan PV has no VG, so it is shown as read-only.
         |r| Text(r.group().map_or_else(|| "r-----".to_owned(), attributes::group));
     "vg_permissions" "VPerms" 10 '<' "writeable or read-only"
         |r| Text(if r.group().is_some_and(|g| g.flags.has(&Flags::WRITE)) { "writeable" } else { "read-only" }.to_owned());
