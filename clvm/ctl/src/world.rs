@@ -1,4 +1,4 @@
-//! What a command knows of the machine: devices, groups, and which LVs are in use.
+//! A command's view of the host: devices, VGs, and which LVs are active.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -14,18 +14,18 @@ use clvm_volume::space::Space;
 
 use crate::daemon::Daemon;
 
-/// See the module.
+/// The result of a scan, together with the activation state.
 pub struct World {
-    /// Devices and groups.
+    /// The scanned devices and VGs.
     pub looked: Looked,
-    /// Who has LVs in use.
+    /// The activation state of the LVs.
     pub states: States,
-    /// Devices that the node daemon has and that are not looked at, and why.
+    /// The names of skipped devices, each with the reason.
     pub passed_over: Vec<(String, String)>,
 }
 
 impl World {
-    /// Why a device that somebody names is not among those that were looked at, in lvm2's words where nothing more is known.
+    /// Explains why a named device was not scanned. Uses lvm2's message if the reason is unknown.
     pub fn no_device(&self, name: &str) -> String {
         let is_it = |(other, _): &&(String, String)| Below::new(vec![other.clone()]).has(name);
         match self.passed_over.iter().find(is_it) {
@@ -35,52 +35,52 @@ impl World {
     }
 }
 
-/// Which LVs are in use.
+/// The activation state of all LVs.
 pub struct States {
-    /// The node daemon, if there is one with volumes.
+    /// The state of the node daemon.
     pub daemon: Daemon,
-    /// By the UUID of the LV.
+    /// The daemon's active LVs, by UUID.
     active: HashMap<String, Active>,
-    /// LVs that device-mapper has: another program activated them.
+    /// The LVs that another program has activated in device-mapper.
     pub kernel: Mapped,
-    /// Devices that are attached although no node daemon runs: their users wait for the next one.
+    /// Devices that are attached although no node daemon is running. Their users are waiting for the next daemon.
     left: Vec<Attachment>,
 }
 
 impl States {
-    /// Asks the node daemon, and looks at the kernel's devices.
+    /// Combines the daemon's replies with the state of device-mapper, which it reads.
     pub fn of(daemon: Daemon, active: Vec<Active>, left: Vec<Attachment>) -> States {
         let active = active.into_iter().map(|active| (active.uuid.clone(), active)).collect();
         States { daemon, active, kernel: Mapped::read(), left }
     }
 
-    /// What the node daemon says of an LV that it has in use.
+    /// Returns the daemon's status of an LV, if the daemon has activated it.
     pub fn active(&self, lv: &LogicalVolume) -> Option<&Active> {
         self.active.get(&lv.uuid.to_string())
     }
 
-    /// The names of groups that the node daemon has LVs of.
+    /// Returns the names of the VGs with LVs that are active in the daemon.
     pub fn groups(&self) -> BTreeSet<String> {
         self.active.values().map(|active| active.group.clone()).collect()
     }
 
-    /// The block device of an LV whose node daemon is away.
+    /// Returns an LV's attachment that has outlived its node daemon.
     pub fn left(&self, group: &VolumeGroup, lv: &LogicalVolume) -> Option<&Attachment> {
         let name = format!("/dev/{}/{}", group.name, lv.name);
         self.left.iter().find(|left| left.name == name)
     }
 
-    /// Whether device-mapper has it.
+    /// Whether the LV is active in device-mapper.
     pub fn is_in_kernel(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
         self.kernel.has(group.uuid, lv.uuid)
     }
 
-    /// Whether anybody has it in use.
+    /// Whether the LV is active in the daemon or in device-mapper, or is still attached.
     pub fn is_active(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
         self.active(lv).is_some() || self.is_in_kernel(group, lv) || self.left(group, lv).is_some()
     }
 
-    /// For the letters of `lvs`.
+    /// Returns the state for the attribute letters of `lvs`.
     pub fn state(&self, group: &VolumeGroup, lv: &LogicalVolume) -> State {
         if matches!(self.daemon, Daemon::Unasked | Daemon::Silent(_)) {
             return State::UNKNOWN;
@@ -96,7 +96,7 @@ impl States {
             state: if trouble.contains("invalid") { 'I' } else { 'a' },
             is_in_sync: active.sync.is_none_or(|sync| sync >= 10_000),
             health: match trouble {
-                // What is wrong with its pool is said there.
+                // Problems of a thin volume's pool are shown on the pool.
                 _ if lv.segments.first().is_some_and(|segment| segment.type_name() == "thin") => '-',
                 "" => '-',
                 trouble if trouble.starts_with("it is in use here") => '-',
@@ -108,7 +108,7 @@ impl States {
         }
     }
 
-    /// Whether somebody has an LV open that the node daemon has in use: also the volumes of a pool do.
+    /// Whether an LV that is active in the daemon is open. A pool is open if any of its volumes is active.
     pub fn is_open(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
         let is_on = |other: &&LogicalVolume| {
             let kinds = other.segments.iter().map(|segment| &segment.kind);
@@ -121,26 +121,26 @@ impl States {
     }
 }
 
-/// A group with what follows from its text.
+/// A VG, with data derived from its metadata.
 pub struct View<'w> {
-    /// The group.
+    /// The VG.
     pub group: &'w VolumeGroup,
-    /// The letters of its LVs.
+    /// The attribute letters of its LVs.
     pub attributes: Attributes<'w>,
-    /// Whether users see each of its LVs.
+    /// Whether each of its LVs is visible.
     pub visible: Vec<bool>,
-    /// Who has which extents.
+    /// The extent allocation map.
     pub space: Space,
 }
 
 impl<'w> View<'w> {
-    /// That of a group.
+    /// Computes the view of a VG.
     pub fn of(group: &'w VolumeGroup) -> View<'w> {
         let (attributes, visible) = (Attributes::of(group), group.visible());
         View { group, attributes, visible, space: Space::of(group) }
     }
 
-    /// LVs, by their places, in the order of lvm2: pools come first.
+    /// Sorts LV indices into lvm2's order, in which pools come first, and removes duplicates.
     pub fn in_order(&self, mut lvs: Vec<usize>) -> Vec<usize> {
         let is_pool =
             |lv: usize| self.group.lvs[lv].segments.first().is_some_and(|s| s.type_name() == "thin-pool");
@@ -149,29 +149,29 @@ impl<'w> View<'w> {
         lvs
     }
 
-    /// Sectors of so many extents.
+    /// Converts extents to sectors.
     pub fn sectors(&self, extents: u64) -> u64 {
         extents * u64::from(self.group.extent_size)
     }
 
-    /// Free extents of all PVs.
+    /// Returns the number of free extents on all PVs.
     pub fn free(&self) -> u64 {
         (0..self.group.pvs.len()).map(|pv| u64::from(self.space.free_count(pv))).sum()
     }
 
-    /// Extents of all PVs.
+    /// Returns the number of extents on all PVs.
     pub fn extents(&self) -> u64 {
         self.group.pvs.iter().map(|pv| u64::from(pv.pe_count)).sum()
     }
 
-    /// The name, in brackets where users do not see the LV.
+    /// Returns an LV's name, in brackets if the LV is hidden.
     pub fn shown(&self, name: &str) -> String {
         let at = self.group.lvs.iter().position(|lv| lv.name == name);
         if at.is_some_and(|at| !self.visible[at]) { format!("[{name}]") } else { name.to_owned() }
     }
 }
 
-/// Whether users see it as linear.
+/// Returns the segment type as shown to users: a segment with one stripe is `linear`.
 pub fn type_name(segment: &Segment) -> &str {
     match segment.type_name() {
         "striped" if segment.parts().len() == 1 => "linear",

@@ -1,5 +1,5 @@
-//! Writes what a volume has to standard output: `cat_volume GROUP VOLUME PV...`, with the files or devices of the group's PVs. As the node
-//! does, it brings images of a raid that may differ up to date meanwhile: give it copies.
+//! Writes a volume's contents to standard output: `cat_volume GROUP VOLUME PV...`, where the PVs are files or devices. Like the
+//! node daemon, it resyncs raid images that may differ, so run it on copies.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::collections::BTreeMap;

@@ -1,67 +1,74 @@
-//! What the node daemon answers about volume groups, over its control socket.
+//! The node daemon's control socket operations for volume groups.
 //!
-//! Who changes a group holds its lock, reads what is there, and gives the daemon the whole next text ([`COMMIT`]). The daemon writes it and exchanges the
-//! tables of the volumes that are active in one step: nobody who dies in between leaves a volume on extents that belong to another one.
+//! To change a VG, a command takes the VG lock, reads the metadata, and sends the complete new metadata to the daemon
+//! ([`COMMIT`]). The daemon writes it and swaps the tables of the active volumes in one step. A command that dies midway
+//! therefore cannot leave a volume mapped to another volume's extents.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Devices of the registry: a list of [`Device`].
+/// Lists the devices in the registry. The reply is a list of [`Device`].
 pub const DEVICES: &str = "volumes.devices";
-/// Reads some bytes of one: [`Piece`] without data, answered with data.
+/// Reads from a device. The request is a [`Piece`] without data, and the reply contains the data.
 pub const READ: &str = "volumes.read";
-/// Writes some bytes durably: [`Piece`].
+/// Writes a [`Piece`] to a device durably.
 pub const WRITE: &str = "volumes.write";
-/// Brings a changed group to its devices and its active volumes: [`Commit`]. The answer is a list of what there is to tell, in words.
+/// Writes a changed VG to its devices and applies it to its active volumes. The request is a [`Commit`], and the reply is a list
+/// of warnings.
 pub const COMMIT: &str = "volumes.commit";
 /// Like [`COMMIT`], and zeroes the start of new metadata volumes once the change is certain: [`ZeroingCommit`]. It is a separate
 /// operation so that an older daemon rejects it instead of ignoring the volumes.
 pub const COMMIT_ZEROING: &str = "volumes.commit-zeroing";
-/// The names of the devices that active volumes use, by the UUIDs of their PVs.
+/// Returns the names of the devices that active volumes use, by PV UUID.
 pub const OPEN_PVS: &str = "volumes.open-pvs";
-/// Makes devices of volumes: [`Activate`].
+/// Activates volumes. The request is an [`Activate`].
 pub const ACTIVATE: &str = "volumes.activate";
-/// Takes them away: [`Deactivate`]. The answer is a list of the devices that are not in use or waited for any more.
+/// Deactivates volumes. The request is a [`Deactivate`]. The reply lists the devices that are no longer active or awaiting
+/// activation.
 pub const DEACTIVATE: &str = "volumes.deactivate";
-/// What is active, with the LVs that others lie on: a list of [`Active`].
+/// Lists the active volumes and their underlying LVs. The reply is a list of [`Active`].
 pub const LIST: &str = "volumes.list";
-/// For how many milliseconds this node has not been allowed to act in its cluster; null: it may, or has none.
+/// Returns for how many milliseconds this node has been suspended in its cluster, or null if it is not suspended or not in a
+/// cluster.
 pub const SUSPENDED: &str = "volumes.suspended";
-/// Whether the volumes are part of a cluster; false: this node is in none. Waits for one that is about to be, and fails for one that has no quorum.
+/// Returns whether the volume engine has joined a cluster, or false if the node is not in one. Waits if the node is about to
+/// join, and fails if the cluster has no quorum.
 pub const MEET: &str = "volumes.meet";
-/// The devices that an active volume lies on, by their names: asked with the names of its group and its own. Null: it is not active.
+/// Returns the names of the devices that underlie a volume, or null if the volume is not active. The request holds the VG and LV
+/// names.
 pub const BELOW: &str = "volumes.below";
 
-/// Bytes of one [`READ`] or [`WRITE`].
+/// The maximum size of one [`READ`] or [`WRITE`].
 pub const PIECE_BYTES_MAX: u64 = 1 << 20;
 
 /// A device that may be a PV.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
-    /// Its name in the registry.
+    /// The device's name in the registry.
     pub name: String,
-    /// Its size.
+    /// The device's size.
     pub size_bytes: u64,
-    /// The smallest write.
+    /// The logical block size, which is the smallest write.
     pub block_bytes: u32,
-    /// Why it is not looked at now: a replica in the secondary role, a lost disk.
+    /// Why scans currently skip the device, for example because it is a secondary replica or a failed disk.
     pub passed_over: Option<String>,
-    /// Another device lies on it: what its sectors say is not meant for volumes. It may be a file or a kernel device, too.
+    /// Another device is stacked on this one, so its contents must not be treated as a PV. It may also be a file or a kernel
+    /// device.
     #[serde(default)]
     pub is_below: bool,
 }
 
-/// Some bytes of a device.
+/// A byte range of a device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Piece {
-    /// Its name.
+    /// The device's name.
     pub device: String,
-    /// From here.
+    /// The offset in bytes.
     pub offset: u64,
-    /// So many.
+    /// The length.
     pub bytes: u64,
-    /// In hexadecimal digits.
+    /// The data, hex-encoded.
     #[serde(default)]
     pub data: String,
 }
@@ -71,37 +78,38 @@ pub struct Piece {
 pub struct ZeroingCommit {
     /// The change.
     pub commit: Commit,
-    /// The names of these volumes.
+    /// The names of the new volumes whose start must be zeroed.
     pub zero: Vec<String>,
 }
 
-/// A group's next text.
+/// A request to write new metadata for a VG.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Commit {
-    /// The group's UUID.
+    /// The VG's UUID.
     pub group: String,
-    /// The seqno that it was made from: another one means that somebody else was faster, and nothing is written. 0: a new group.
+    /// The seqno that the change is based on, or 0 for a new VG. If the VG's seqno differs, another change came first and nothing
+    /// is written.
     pub from: u32,
-    /// All of it.
+    /// The complete metadata text.
     pub text: String,
-    /// Where its PVs are, by their UUIDs: names of the registry, or paths.
+    /// The device of each PV, by PV UUID: a name in the registry, or a path.
     pub devices: BTreeMap<String, String>,
 }
 
-/// Volumes that are to be used.
+/// A request to activate volumes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Activate {
-    /// The group's name.
+    /// The VG's name.
     pub group: String,
-    /// Their names.
+    /// The names of the volumes.
     pub volumes: Vec<String>,
-    /// As in [`Commit`].
+    /// The device of each PV, as in [`Commit`].
     pub devices: BTreeMap<String, String>,
-    /// What is missing reads as an error, and is no reason to refuse.
+    /// Activate even if PVs are missing. Reads of the missing parts fail.
     pub partial: bool,
-    /// A raid may lack as many images as it can do without.
+    /// Activate a raid with missing images, as long as enough remain.
     pub degraded: bool,
-    /// Which nodes of the cluster are meant, where the group is clustered.
+    /// The nodes on which to activate the volumes, if the VG is clustered.
     #[serde(default)]
     pub share: Share,
     /// The volumes to activate read-only. `None`: those of `activation/read_only_volume_list` in the daemon's lvm.conf.
@@ -109,70 +117,70 @@ pub struct Activate {
     pub read_only: Option<Vec<String>>,
 }
 
-/// Who may use a volume of a clustered group.
+/// The activation mode of a volume in a clustered VG.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Share {
-    /// `-ay`: all nodes, or this one alone where the volume is of a kind that only one can use.
+    /// `-ay`: on all nodes, or exclusively on this node if the volume's type cannot be shared.
     #[default]
     Usual,
-    /// `-aey`: this one alone.
+    /// `-aey`: exclusively on this node.
     Exclusive,
-    /// `-asy`: all nodes.
+    /// `-asy`: on all nodes.
     Shared,
-    /// `-aly`: this one, and others may too.
+    /// `-aly`: on this node, without excluding others.
     Local,
-    /// `--refresh`: those that have it.
+    /// `--refresh`: on the nodes where the volume is already active.
     Same,
 }
 
-/// Volumes that are not used any more.
+/// A request to deactivate volumes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deactivate {
-    /// The group's name.
+    /// The VG's name.
     pub group: String,
-    /// Their names; none: all.
+    /// The names of the volumes. Empty means all volumes.
     pub volumes: Vec<String>,
-    /// `-aln`: on this node alone, also where the group is clustered.
+    /// `-aln`: only on this node, even if the VG is clustered.
     #[serde(default)]
     pub is_local: bool,
-    /// Whoever asks does not find the group, or may not look at it. Where it is not this machine's any more, nothing is written for its volumes,
-    /// and all of them go.
+    /// The requester cannot find the VG or may not access it. If this host no longer owns the VG, all of its volumes are
+    /// deactivated, and nothing is written for them.
     #[serde(default)]
     pub is_lost: bool,
 }
 
-/// A volume that is active.
+/// The status of an active volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Active {
-    /// The group's name.
+    /// The VG's name.
     pub group: String,
-    /// The group's UUID.
+    /// The VG's UUID.
     pub group_uuid: String,
-    /// Its name; its device is `/dev/GROUP/NAME`.
+    /// The volume's name. Its device is `/dev/GROUP/NAME`.
     pub name: String,
-    /// Its UUID.
+    /// The volume's UUID.
     pub uuid: String,
     /// Other nodes may have it active too. Older daemons do not report this.
     #[serde(default)]
     pub is_shared: bool,
-    /// Who has it open, in words; empty: nobody.
+    /// A description of each user that has the volume open.
     pub users: Vec<String>,
-    /// How far a raid, a mirror or a move is, in hundredths of a percent.
+    /// The sync progress of a raid, a mirror or a move, in hundredths of a percent.
     pub sync: Option<u32>,
     /// The positions of the images that hold all data. Older daemons do not report this.
     #[serde(default)]
     pub current_images: Option<Vec<usize>>,
-    /// How full a snapshot store or a pool is, or how much of a thin volume is there.
+    /// How full a snapshot store or a pool is, or how much of a thin volume is allocated.
     pub data: Option<u32>,
-    /// Bytes that a snapshot store holds.
+    /// The number of bytes used in a snapshot store.
     #[serde(default)]
     pub held_bytes: Option<u64>,
-    /// How full a pool's metadata are.
+    /// How full a pool's metadata is.
     pub metadata: Option<u32>,
-    /// Why it is not as it should be: `snapshot is invalid`, `image 1 is missing`.
+    /// A health problem, such as `snapshot is invalid` or `image 1 is missing`.
     pub trouble: Option<String>,
-    /// What happens to a pool that fills up.
+    /// What will happen when a pool fills up.
     #[serde(default)]
     pub outlook: Option<String>,
 }

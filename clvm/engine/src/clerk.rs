@@ -1,4 +1,4 @@
-//! What is done without being asked for: moves and merges end, marks go, and volumes come back whose PVs come late.
+//! The background worker. It completes moves and merges, clears raid dirty marks, and reactivates volumes whose PVs appear late.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,20 +30,22 @@ use crate::spec::{Leg, View, What, bytes_of};
 use crate::together::here;
 use crate::volumes::Volumes;
 
-/// Between two looks.
+/// The poll interval.
 const LOOK: Duration = Duration::from_millis(500);
-/// Regions of a raid that nobody wrote to for so long are not marked any more.
+/// A raid region's dirty mark is cleared after this long without writes.
 const TIDY: Duration = Duration::from_secs(5);
-/// What thin volumes got since the last commit is lost with the process: users that outlive it would miss it. The kernel's pools do the same.
+/// The thin pool commit interval, the same as in the kernel. Uncommitted mappings are lost if the process dies, and users that
+/// outlive it would miss that data.
 const COMMIT: Duration = Duration::from_secs(1);
-/// What did not work is tried again.
+/// The retry interval for failed work.
 const AGAIN: Duration = Duration::from_secs(5);
-/// Between two looks at whom the groups belong to: longer than a takeover takes, and too rare to keep a disk awake that is in use anyway.
+/// The interval between checks of VG ownership. It is longer than a takeover takes, and too infrequent to keep a disk awake,
+/// which is in use anyway.
 const OWNERS: Duration = Duration::from_secs(10);
-/// How long a command may have a group that is to be changed here.
+/// How long the worker waits for a command to release the lock of a VG that it needs to change.
 const LOCKED: Duration = Duration::from_secs(2);
 
-/// The thread; dropped, it ends.
+/// The worker thread. Dropping this stops it.
 #[derive(Debug)]
 pub struct Clerk {
     end: Option<SyncSender<()>>,
@@ -61,7 +63,7 @@ impl Drop for Clerk {
     }
 }
 
-/// What a clerk remembers.
+/// The worker's state between iterations.
 #[derive(Default)]
 struct Desk {
     tidied: Option<Instant>,
@@ -72,15 +74,15 @@ struct Desk {
     pvs: PvWatch,
     renewed: Option<Instant>,
     is_renewing: Arc<AtomicBool>,
-    /// Devices of the registry when it looked last.
+    /// The registry's devices at the last poll.
     known: BTreeMap<String, Weak<dyn BlockDevice>>,
 }
 
 impl Volumes {
-    /// Starts it.
+    /// Starts the background worker.
     ///
     /// # Errors
-    /// There is no thread for it.
+    /// The thread cannot be created.
     pub fn employ(self: &Arc<Self>) -> std::io::Result<Clerk> {
         let (end, ended) = sync_channel(0);
         let volumes = Arc::clone(self);
@@ -142,7 +144,7 @@ impl Volumes {
         }
     }
 
-    /// Whether the registry has devices that it had not.
+    /// Whether new devices have appeared in the registry.
     fn has_news(&self, known: &mut BTreeMap<String, Weak<dyn BlockDevice>>) -> bool {
         let registry = self.devices.registry();
         let now = registry.names().into_iter().filter_map(|name| {
@@ -158,7 +160,7 @@ impl Volumes {
         has_news
     }
 
-    /// Activates what was in use when the daemon before this one ended.
+    /// Activates the volumes that were active when the previous daemon exited.
     pub fn restore(&self) {
         if let Ok(conf) = Conf::read(&self.root, None, &[])
             && !conf.idle().is_empty()
@@ -178,7 +180,7 @@ impl Volumes {
         let awaited = lock(&self.awaited).clone();
         for mut kept in awaited {
             let mut back = Vec::new();
-            // A PV that was not there has no name yet.
+            // A PV that was missing has no saved device name, so scan for it.
             let unsought = |e: &Refused| tracing::debug!("VG {}: no PV is looked for: {e}", kept.name);
             if kept.lacks_pvs
                 && let Ok(looked) = self.look_at_all().inspect_err(unsought)
@@ -211,7 +213,8 @@ impl Volumes {
         self.save();
     }
 
-    /// Where PVs were last, too, unless the text may have another machine's names for them.
+    /// Scans for missing PVs. Their last known device names are included unless the VG is shared, because its metadata may then
+    /// hold another host's names.
     fn look_for_missing(&self, group: &Group) -> Looked {
         if group.text.is_shared() {
             return self.look_at(group);
@@ -223,7 +226,7 @@ impl Volumes {
         self.devices.look_with(names.iter(), &self.known_device_rules())
     }
 
-    /// Gives volumes that lack something what came since.
+    /// Adds PVs that have reappeared to the volumes that were missing them.
     fn complete(&self) {
         let _alone = self.changes.lock();
         let groups = lock(&self.groups).clone();
@@ -233,7 +236,7 @@ impl Volumes {
             if !group.text.pvs.iter().any(|pv| is_new(&pv.uuid)) {
                 continue;
             }
-            // One that was away may have an older text.
+            // A returning PV may have older metadata.
             let text =
                 looked.group(group.text.uuid).map_or_else(|| group.text.clone(), |found| found.group.clone());
             let (name, wanted) = (text.name.clone(), group.wanted.clone());
@@ -247,7 +250,7 @@ impl Volumes {
         }
     }
 
-    /// Has snapshots go back to their origins.
+    /// Continues merging snapshots into their origins.
     fn merge(&self, group: &Group) {
         for merge in group.parts.seen.iter().filter_map(|seen| seen.merge.as_ref()) {
             let went = merge.go_on(&self.keepers);
@@ -263,7 +266,7 @@ impl Volumes {
         }
     }
 
-    /// Makes a change that follows from what was done.
+    /// Commits the metadata change that follows from completed work.
     fn change(&self, group: &Group, what: &str, next: Change) {
         if self.catch_up(group) {
             return;
@@ -278,13 +281,13 @@ impl Volumes {
 
     pub(crate) fn write_next(&self, group: &Group, what: &str, next: &VolumeGroup) -> Result<(), Refused> {
         let wrong = |e: &dyn std::fmt::Display| Refused::new(e.to_string());
-        // As commands do: who has read the group changes it, or waits.
+        // Take the VG lock as commands do, so that no other change comes between reading and writing the VG.
         let conf = Conf::read(&self.root, None, &[]).map_err(|e| wrong(&e))?;
         let path = group_lock::path(&conf, &group.text.name);
         let _locked = group_lock::take(&path, group_lock::Mode::Write, LOCKED).map_err(|e| wrong(&e))?;
         let others = self.others_of(&group.text)?;
         let _agreed = others.map(|others| others.lock(&group.text)).transpose()?;
-        // Also those that nothing in use lies on: they get the text, and may be where new extents are.
+        // Include PVs that no active volume uses: they get the new metadata too, and may hold the new extents.
         let looked = self.look_at(group);
         if looked.duplicates_of(next).any(|duplicate| !duplicate.is_in_use) {
             return Err(Refused::duplicates(next, &looked));
@@ -302,7 +305,7 @@ impl Volumes {
     }
 }
 
-/// Says on the disks of stores that they are not valid, where they could not say so themselves: later they would count as valid.
+/// Marks invalid snapshots on disk if their stores failed to do so. Otherwise they would later be treated as valid.
 fn note_invalid(group: &Group) {
     for (lv, store) in &group.parts.stores {
         let Health::Invalid { is_noted: false, .. } = store.figures().health else { continue };
@@ -332,7 +335,7 @@ fn made(what: &str) -> Made {
 }
 
 impl Group {
-    /// Whether what is due is done at once, and not only now and then.
+    /// Whether due changes are committed immediately, rather than at the retry interval.
     fn is_eager(&self) -> bool {
         let is_merging = self.parts.seen.iter().any(|seen| seen.merge.is_some());
         // Commands wait for a pool's new snapshots before they remove the origin.
@@ -348,12 +351,12 @@ impl Group {
     }
 }
 
-/// What follows from what was done, in words and as the group that comes next.
+/// Returns the next metadata change that follows from completed work: a description, and the changed VG.
 fn due(group: &Group) -> Option<(String, Change)> {
     moved(group).or_else(|| merged(group)).or_else(|| filled(group)).or_else(|| told(group))
 }
 
-/// Extents that are at their new places.
+/// Returns the change for extents that a move has finished copying.
 fn moved(group: &Group) -> Option<(String, Change)> {
     let text = &group.text;
     for moving in relocate::moves(text) {
@@ -365,7 +368,7 @@ fn moved(group: &Group) -> Option<(String, Change)> {
                 images.iter().find(|images| images.lv == lv.uuid && images.place.0 == bytes_of(start));
             Some(images?.copies.progress().is_done())
         };
-        // Those without images are at their places.
+        // Segments without images have already been moved.
         let pieces: Vec<Option<bool>> = (0..lv.segments.len()).map(is_done).collect();
         if group.parts.node(lv.uuid).is_none() {
             continue;
@@ -381,7 +384,7 @@ fn moved(group: &Group) -> Option<(String, Change)> {
     relocate::leftover(text).map(|name| (format!("{name} was over already"), relocate::tidy(text)))
 }
 
-/// Snapshots that are back at their origins.
+/// Returns the change for a snapshot whose merge has finished.
 fn merged(group: &Group) -> Option<(String, Change)> {
     let merge =
         group.parts.seen.iter().filter_map(|seen| seen.merge.as_ref()).find(|merge| merge.is_over())?;
@@ -389,7 +392,7 @@ fn merged(group: &Group) -> Option<(String, Change)> {
     Some((format!("snapshot {} was merged", lv.name), convert::snapshot_merged(&group.text, &lv.name)))
 }
 
-/// Pools that have done what the text says.
+/// Returns the change for a pool that has processed the messages in its metadata.
 fn told(group: &Group) -> Option<(String, Change)> {
     let told = group.parts.pools.iter().filter(|pool| pool.is_told(&group.text));
     let (lv, _) =
@@ -397,7 +400,7 @@ fn told(group: &Group) -> Option<(String, Change)> {
     Some((format!("pool {} has done what it was told", lv.name), thin::told(&group.text, &lv.name)))
 }
 
-/// Images of a raid that have all data.
+/// Returns the change for a raid image whose rebuild has finished.
 fn filled(group: &Group) -> Option<(String, Change)> {
     for images in group.parts.images.iter().filter(|images| images.copies.progress().is_done()) {
         let node = group.parts.node(images.lv)?;

@@ -1,4 +1,4 @@
-//! A group's next text, and the devices that it needs.
+//! Commits new metadata for a VG, and opens the devices that it needs.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use crate::together::{Asked, check_devices, gone_back};
 use crate::volumes::Volumes;
 
 impl Volumes {
-    /// Where the PVs of a group are: as the request says, or as it was before.
+    /// Returns the device names of a VG's PVs: from the request, or else those already in use.
     pub(crate) fn names(
         &self,
         uuid: Option<Uuid>,
@@ -32,7 +32,7 @@ impl Volumes {
         Ok(names)
     }
 
-    /// Refuses if `looked` has a PV of active volumes on another disk than the one that they use. That disk may be a copy.
+    /// Refuses if `looked` found a PV of active volumes on a different disk from the one that they use. That disk may be a copy.
     pub(crate) fn check_same_disks(&self, group: &Group, looked: &Looked) -> Result<(), Refused> {
         for (uuid, pv) in &group.pvs {
             let Some(found) = looked.place(*uuid).map(|at| &*looked.devices[at]) else { continue };
@@ -49,7 +49,7 @@ impl Volumes {
         Ok(())
     }
 
-    /// Opens the PVs that these LVs need, as far as they are present. PVs that are open stay on their disks.
+    /// Opens the PVs that these LVs need, if they are present. PVs that are already open stay on their disks.
     pub(crate) fn open(
         &self,
         (text, old): (&VolumeGroup, Option<&Group>),
@@ -60,7 +60,7 @@ impl Volumes {
         self.reopen((text, old), looked, wanted)
     }
 
-    /// The same, but a PV moves to the disk where `looked` has it.
+    /// Like `open`, but switches a PV to the disk on which `looked` found it.
     pub(crate) fn reopen(
         &self,
         (text, old): (&VolumeGroup, Option<&Group>),
@@ -83,7 +83,7 @@ impl Volumes {
                 (Some(known), Some(found)) if !self.devices.is_same_disk(known, found) => {
                     self.devices.open(found.name())?
                 }
-                // One that is in use is not taken away because it was slow to answer.
+                // Keep an open PV even if it was too slow to respond to the scan.
                 (Some(known), _) => match self.devices.registry().get(&known.name) {
                     Some(now) if !clvm_map::is_same(&now, &known.device) => self.devices.open(&known.name)?,
                     _ => known.clone(),
@@ -105,10 +105,10 @@ impl Volumes {
         self.commit_zeroing(wish, &[])
     }
 
-    /// [`crate::api::COMMIT_ZEROING`]
+    /// Handles [`crate::api::COMMIT_ZEROING`].
     ///
     /// # Errors
-    /// The group was not changed.
+    /// The VG was not changed.
     pub fn commit_zeroing(&self, wish: &Commit, zero: &[String]) -> Result<Vec<String>, Refused> {
         let uuid: Uuid = wish.group.parse().map_err(|e| Refused::new(format!("{}: {e}", wish.group)))?;
         let next = (!wish.text.is_empty()).then(|| VolumeGroup::parse(&wish.text)).transpose();
@@ -132,12 +132,13 @@ impl Volumes {
             let _alone = self.changes.lock();
             self.commit_alone(uuid, (wish, zero), next, &mut asked)
         };
-        // Also after a failure: they may hold volumes for it. Each may be changing another group, and needs to be let in here for that.
+        // Notify the other nodes even after a failure, because they may have suspended volumes. Do so without the `changes` lock:
+        // they may be changing another VG, for which this node needs that lock.
         let troubles = self.tell_others(uuid, &asked, committed.is_ok());
         committed.map(|remarks| remarks.into_iter().chain(troubles).collect())
     }
 
-    /// Where other nodes may change the group, too: keeps them from it.
+    /// Prevents other nodes from changing the VG concurrently, if it is clustered.
     fn change_alone(
         &self,
         uuid: Uuid,
@@ -151,7 +152,7 @@ impl Volumes {
         }
         let names = self.names(Some(uuid), &wish.devices)?;
         let group = self.devices.look(names.values()).group(uuid).map(|found| found.group.clone());
-        // What is no group is refused later.
+        // An unknown VG is refused later.
         group.as_ref().map_or(Ok(None), alone)
     }
 
@@ -166,7 +167,7 @@ impl Volumes {
         let mut looked = self.devices.look(names.values());
         let written = self.reserve_text(&looked, uuid)?;
         if written.is_some() {
-            // What another node wrote until then.
+            // Rescan, because another node may have written before the reservation was granted.
             looked = self.devices.look(names.values());
         }
         let change = Change { uuid, from: wish.from, text: &wish.text };
@@ -174,7 +175,7 @@ impl Volumes {
         if let Some(group) = before.or(next) {
             asked.others = self.others_of(group)?;
         }
-        // Who makes a group says what is active of it.
+        // The creator of a VG decides which of its volumes are active, so exclude it from activation at startup.
         next.iter().filter(|_| before.is_none()).for_each(|next| self.note_started(next));
         let _changed = self.reserve_changed(&looked, before, next)?;
         let others = asked.others.clone();
@@ -196,7 +197,7 @@ impl Volumes {
             _ => Ok(()),
         };
         let write = || match suspend().map(|()| commit_group(&looked, &change, next))? {
-            // The last write may have been made all the same.
+            // The last write may have succeeded despite the error.
             Err(CommitError::Unsure { device, source }) => {
                 let now = self.devices.look(names.values());
                 let is_there = now.group(uuid).is_some_and(|now| now.group.seqno > wish.from);
@@ -217,10 +218,10 @@ impl Volumes {
             let nothing = Wish { text: group.text.clone(), pvs: group.pvs.clone(), wanted: BTreeMap::new() };
             return self.turn(Some(group), nothing, write);
         };
-        // Whoever has one mounted would find other data on it.
+        // A merge changes the contents of these volumes, so they must not be mounted.
         self.check_unused(&group, &gone_back(&group.text, &text))?;
         let mut wanted = group.wanted.clone();
-        // A snapshot that goes back to its origin is not there any more.
+        // A merging snapshot is hidden, and no longer has its own device.
         let visible = text.visible();
         wanted.retain(|uuid, _| {
             text.lvs.iter().zip(&visible).any(|(lv, visible)| lv.uuid == *uuid && *visible)
@@ -230,7 +231,7 @@ impl Volumes {
     }
 }
 
-/// PVs that an LV needs, with those of its snapshots, or of its origin.
+/// Returns the PVs that an LV needs, including those of its origin and snapshots.
 fn needs(text: &VolumeGroup, name: &str) -> Vec<Uuid> {
     let mut pvs = mapping::pvs(text, name);
     let origin = clvm_volume::snapshot::of_store(text, name).map(|snapshot| snapshot.origin.as_str());

@@ -1,4 +1,4 @@
-//! The devices that PVs are on: those of the registry by their names, and files and kernel devices by their paths.
+//! Access to the devices that hold PVs: registry devices by name, and files and kernel devices by path.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io;
@@ -20,10 +20,10 @@ use crate::digits;
 use crate::refused::Refused;
 use crate::volumes::{Around, Stacked};
 
-/// How long a file may take to be flushed once nobody uses it any more.
+/// The timeout for flushing a file after its last use.
 const PUT_AWAY: Duration = Duration::from_secs(10);
 
-/// A device of the registry, for who reads and writes metadata.
+/// A registry device, adapted for reading and writing metadata.
 #[derive(Debug)]
 struct Registered {
     name: String,
@@ -34,7 +34,7 @@ fn io_error(error: IoError) -> io::Error {
     error.errno.map_or_else(|| io::Error::other(error), io::Error::from_raw_os_error)
 }
 
-/// The whole blocks that some bytes lie in: where they begin, where the bytes begin in them, and their length.
+/// Expands a byte range to whole blocks. Returns their start, the range's offset within them, and their length.
 fn whole_blocks(device: &dyn BlockDevice, offset: u64, bytes: u64) -> (u64, usize, usize) {
     let block = u64::from(device.geometry().logical_block_bytes);
     let start = offset / block * block;
@@ -61,7 +61,7 @@ impl clvm_store::Device for Registered {
         Ok(())
     }
 
-    /// Durable at once.
+    /// The write is durable when this returns.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let (start, skip, len) = whole_blocks(&*self.device, offset, bytes.len() as u64);
         let blocking = Blocking::open(Arc::clone(&self.device))?;
@@ -78,7 +78,7 @@ impl clvm_store::Device for Registered {
     }
 }
 
-/// A device, and all that was read of it.
+/// A device that records everything that is read from it.
 #[derive(Debug)]
 struct Seen {
     device: Registered,
@@ -113,17 +113,18 @@ fn with_data(piece: &Piece, bytes: &[u8]) -> Piece {
     Piece { data: digits::encode(bytes), ..piece.clone() }
 }
 
-/// A device with a PV whose volumes are in use. A file or kernel device is locked against other processes meanwhile.
+/// The device of a PV with active volumes. A file or kernel device is locked against other processes while it is open.
 #[derive(Clone, Debug)]
 pub(crate) struct Pv {
     pub name: String,
     pub device: Arc<dyn BlockDevice>,
-    /// The file or kernel device that was opened; `None` for a device of the registry.
+    /// The file or kernel device that was opened, or `None` for a registry device.
     pub identity: Option<Identity>,
 }
 
 impl Pv {
-    /// A handle for reading its label. A file or kernel device is opened by name, so it may be another disk by now.
+    /// Returns a handle for reading the PV's label. A file or kernel device is reopened by name, so it may be a different disk by
+    /// now.
     pub fn reader(&self) -> io::Result<Arc<dyn clvm_store::Device>> {
         match self.identity {
             Some(_) => clvm_store::open(Path::new(&self.name)),
@@ -132,20 +133,21 @@ impl Pv {
     }
 }
 
-/// Identifies a device of the registry under all of its names.
+/// Returns a value that identifies a registry device under all of its names.
 pub(crate) fn address(device: &Arc<dyn BlockDevice>) -> usize {
     Arc::as_ptr(device).cast::<()>().addr()
 }
 
-/// See the module.
+/// Scans and opens the devices that may hold PVs.
 pub(crate) struct Devices {
     registry: Arc<Registry>,
     around: Arc<dyn Around>,
     started: Instant,
-    /// Volumes are brought back: all of them together wait for files only as long as a daemon does at its start.
+    /// Set while volumes are restored at startup. All of them then share one deadline for busy files, counted from the daemon's
+    /// start.
     pub is_starting: AtomicBool,
-    /// Files and kernel devices that were opened. A user's thread keeps the table that it saw last until its next turn, and with it a
-    /// disk that the volume has left, and that disk's lock.
+    /// The files and kernel devices that have been opened. A user's thread holds its last table until its next loop iteration.
+    /// That table can keep a disk open and locked after the volume has left it.
     opened: Mutex<BTreeMap<Identity, Weak<dyn BlockDevice>>>,
 }
 
@@ -164,18 +166,18 @@ impl Devices {
         &self.registry
     }
 
-    /// What is never a PV: others lie on it.
+    /// Returns the devices that are never PVs, because other devices are stacked on them.
     pub fn below(&self) -> Below {
         Below::new(self.around.stacked().into_iter().flat_map(|stacked| stacked.below).collect())
     }
 
-    /// What these devices say. One that is not there is left out, and so is one that others lie on: a group's text may have names of other
-    /// machines.
+    /// Scans these devices. Skips those that do not exist or that underlie other devices, because a VG's metadata may hold device
+    /// names from other hosts.
     pub fn look<'n>(&self, names: impl Iterator<Item = &'n String>) -> Looked {
         self.look_with(names, &Rules::default())
     }
 
-    /// The same for devices that no command has selected.
+    /// Scans devices that no command has selected, applying `rules`.
     pub fn look_with<'n>(&self, names: impl Iterator<Item = &'n String>, rules: &Rules) -> Looked {
         let mut devices: Vec<Arc<dyn clvm_store::Device>> = Vec::new();
         let (below, mut seen) = (self.below(), HashSet::new());
@@ -203,7 +205,8 @@ impl Devices {
         found.name() == pv.name || self.registry.get(found.name()).is_some_and(is_alias)
     }
 
-    /// What the nodes of a cluster call a device that several of them may have: one that is imported, remote, or replicated with two primaries.
+    /// Returns the cluster-wide name of a device that several nodes may share: an imported disk, a remote disk or a dual-primary
+    /// replica.
     pub fn common_name(&self, name: &str) -> Option<String> {
         let common = self.registry.get(name)?.common().filter(|common| common.at_once);
         let is_imported = name.starts_with("/dev/disk/by-id/");
@@ -226,7 +229,7 @@ impl Devices {
         let direct = matches!(identity, Some(Identity::Block(_)));
         let open = |block_bytes| {
             let options = FileOptions { direct, block_bytes, ..FileOptions::default() };
-            // One that was given back, or had a daemon that ended, may be held by its ring for a moment.
+            // After a file was released or its daemon exited, the old io_uring may still hold it for a moment.
             FileDevice::take_over(Path::new(name), &options, since)
         };
         let device = match open(512) {
@@ -244,14 +247,14 @@ impl Devices {
         Ok(pv(device))
     }
 
-    /// Nobody uses these any more.
+    /// Flushes and releases PVs that are no longer used.
     pub fn put_away(&self, pvs: impl Iterator<Item = Pv>) {
         for pv in pvs.filter(|pv| self.registry.get(&pv.name).is_none()) {
             pv.device.put_away(PUT_AWAY);
         }
     }
 
-    /// Those of the registry that may be PVs: none that is one of our own volumes.
+    /// Lists the registry devices that may be PVs. The engine's own volumes are excluded.
     pub fn list(&self, volumes: impl Iterator<Item = Arc<dyn BlockDevice>>) -> Vec<Device> {
         let mut seen: HashSet<usize> = volumes.map(|volume| address(&volume)).collect();
         let stacked = self.around.stacked();
@@ -288,7 +291,7 @@ impl Devices {
         all
     }
 
-    /// Reads a piece of a device of the registry.
+    /// Reads a piece of a registry device.
     pub fn read(&self, piece: &Piece) -> Result<Piece, Refused> {
         let device = self.piece_of(piece, piece.bytes)?;
         let mut bytes = vec![0; piece.bytes as usize];
@@ -297,13 +300,13 @@ impl Devices {
         Ok(with_data(piece, &bytes))
     }
 
-    /// The same for those who may see no data. A device that is no PV has zeroes for them.
+    /// Reads a piece for a client that may see only PV metadata. A device that is not a PV reads as zeroes.
     pub fn read_metadata(&self, piece: &Piece) -> Result<Piece, Refused> {
         let device = Seen { device: self.piece_of(piece, piece.bytes)?, all: Mutex::default() };
         let found = clvm_store::look::scan(&device);
         let found = found.map_err(|e| Refused::new(format!("{}: {e}", piece.device)))?;
         let all = device.all.into_inner().unwrap_or_else(PoisonError::into_inner);
-        // Whoever looks for PVs asks for the same pieces as this did, or for parts of them.
+        // A client's scan requests the same ranges as the scan above, or parts of them.
         let seen = all.iter().find_map(|(start, bytes)| {
             let from = usize::try_from(piece.offset.checked_sub(*start)?).ok()?;
             bytes.get(from..from.checked_add(piece.bytes as usize)?)
@@ -351,7 +354,7 @@ impl Devices {
     }
 }
 
-/// Where PVs are, as requests say it.
+/// Parses a request's map from PV UUIDs to device names.
 pub(crate) fn named(devices: &BTreeMap<String, String>) -> Result<BTreeMap<Uuid, String>, Refused> {
     let parsed = devices.iter().map(|(uuid, name)| {
         let uuid = uuid.parse().map_err(|e| Refused::new(format!("{uuid} is no UUID of a PV: {e}")))?;

@@ -1,11 +1,11 @@
-//! Bytes as the hexadecimal digits of a [`Piece`](crate::api::Piece). Most of what goes that way is zeroes, as in journals: these are
-//! taken a run at a time.
+//! Hex encoding of the data in a [`Piece`](crate::api::Piece). Most of that data is zeroes, for example in journals, so runs of
+//! zeroes take a fast path.
 
 const RUN: usize = 256;
 const ZEROES: [u8; RUN] = [0; RUN];
 const ZERO_DIGITS: [u8; 2 * RUN] = [b'0'; 2 * RUN];
 
-/// Two digits for each byte.
+/// Encodes each byte as two digits.
 pub fn encode(bytes: &[u8]) -> String {
     let mut digits = vec![b'0'; 2 * bytes.len()];
     for (run, place) in bytes.chunks(RUN).zip(digits.chunks_mut(2 * RUN)).filter(|(run, _)| *run != ZEROES) {
@@ -14,11 +14,11 @@ pub fn encode(bytes: &[u8]) -> String {
             two[1] = b"0123456789abcdef"[usize::from(byte & 15)];
         }
     }
-    // They are ASCII.
+    // This cannot fail, because the digits are ASCII.
     String::from_utf8(digits).unwrap_or_default()
 }
 
-/// Fills `bytes`; none where `digits` are not two for each of them.
+/// Decodes `digits` into `bytes`. Returns `None` unless there are exactly two valid digits for each byte.
 pub fn decode(digits: &str, bytes: &mut [u8]) -> Option<()> {
     if digits.len() != 2 * bytes.len() {
         return None;

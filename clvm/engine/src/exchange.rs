@@ -1,4 +1,4 @@
-//! A group in use that becomes another one, in one step for its users: they wait, the text is written, and they go on.
+//! Changes an active VG atomically for its users: suspends their I/O, writes the metadata, swaps the tables, and resumes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,19 +20,19 @@ use crate::pools::{InUse, origins};
 use crate::refused::Refused;
 use crate::spec::{Spec, Spot, What, specs};
 
-/// How long requests that are under way may take to end.
+/// How long to wait for in-flight requests to drain.
 const SETTLED: Duration = Duration::from_secs(20);
 
-/// What a group is to be.
+/// The desired state of a VG.
 #[derive(Clone, Debug)]
 pub(crate) struct Wish {
     pub text: VolumeGroup,
-    /// Those that are there.
+    /// The PVs that are present.
     pub pvs: BTreeMap<Uuid, Pv>,
     pub wanted: BTreeMap<Uuid, Mode>,
 }
 
-/// Volumes whose users wait; dropped, they go on.
+/// A set of suspended volumes. Dropping it resumes them.
 #[derive(Default)]
 pub(crate) struct Suspended(Vec<Arc<Volume>>);
 
@@ -43,7 +43,7 @@ impl Suspended {
         }
         let (tell, told) = sync_channel(1);
         self.0.push(Arc::clone(volume));
-        // Who waited may have given up.
+        // The receiver may have timed out.
         volume.suspend(move || _ = tell.send(()));
         told.recv_timeout(SETTLED).map_err(|_| late())?;
         flush(volume)
@@ -72,14 +72,15 @@ fn late() -> Refused {
     Refused::busy("requests to a volume do not end: a disk below it does not answer")
 }
 
-/// Flushes what was written to a volume, while those that it lies on still work: it may leave them. What fails stays marked there.
+/// Flushes a volume while its underlying devices still accept I/O, because the change may move it off them. A device whose flush
+/// fails stays marked as unflushed.
 fn flush(volume: &Volume) -> Result<(), Refused> {
-    // Beside its gate.
+    // Bypass the volume's I/O gate.
     let below = Volume::new((*volume.table()).clone());
     let (tell, told) = sync_channel(1);
     let body = move || {
         let flushed = Blocking::open(below).map(|below| below.flush());
-        // Who waited may have given up.
+        // The receiver may have timed out.
         let _ = tell.send(flushed);
     };
     let thread = std::thread::Builder::new().name("volume-flush".into()).spawn(body);
@@ -104,7 +105,7 @@ impl Drop for Suspended {
     }
 }
 
-/// Images that nobody copies at the moment; dropped, that goes on.
+/// Image sets whose resync is paused. Dropping this resumes it.
 #[derive(Default)]
 struct Halted(Vec<Arc<Kept>>);
 
@@ -124,7 +125,7 @@ fn is_on(what: &What, changed: &[Uuid]) -> bool {
     }
 }
 
-/// Whether these images are in what is next, too.
+/// Whether this image set also exists in the next configuration.
 fn stays(images: &Images, specs: &[Spec]) -> bool {
     let Some(spec) = specs.iter().find(|spec| spec.uuid == images.lv) else { return false };
     let mut start = 0;
@@ -135,7 +136,7 @@ fn stays(images: &Images, specs: &[Spec]) -> bool {
     })
 }
 
-/// Suspends who is concerned, those that lie on others before these, and halts what copies below them.
+/// Suspends the affected volumes from the top down, and pauses the resyncs below them.
 fn suspend(
     parts: &Parts,
     specs: &[Spec],
@@ -193,7 +194,7 @@ fn check_room(wish: &Wish, spec: &Spec) -> Result<(), Refused> {
             if end <= device.geometry().size_bytes {
                 continue;
             }
-            // It may have grown since it was opened.
+            // The device may have grown since it was opened.
             let size = device.refresh().unwrap_or_else(|_| device.geometry()).size_bytes;
             if end > size {
                 return Err(Refused::new(format!(
@@ -206,8 +207,8 @@ fn check_room(wish: &Wish, spec: &Spec) -> Result<(), Refused> {
     Ok(())
 }
 
-/// Has a group be what is wished; `write` brings the text to the devices, while users wait. Where that fails, or something before it, all is
-/// as it was.
+/// Switches a VG to the desired state. `write` writes the metadata while the volumes are suspended. If it or any earlier step
+/// fails, nothing changes.
 pub(crate) fn exchange<T>(
     group: &mut Group,
     wish: Wish,
@@ -239,7 +240,7 @@ pub(crate) fn exchange<T>(
     }
     let nothing = Table::new(&[], false).map_err(|e| Refused::new(e.to_string()))?;
     if gone.iter().any(|volume| !volume.leaving(&nothing).is_empty()) {
-        // Nobody can wait for a disk that is lost: who wrote there had flushes to ask for.
+        // Do not wait for a failed disk. Writers that needed durability had to request flushes themselves.
         tracing::error!(
             "VG {}: data of a volume that goes out of use were not flushed, and may be lost",
             group.text.name
@@ -247,7 +248,7 @@ pub(crate) fn exchange<T>(
     }
     let given = write()?;
     pending.into_iter().for_each(|(volume, table)| volume.exchange(table));
-    // Whoever has one open still is told that there is nothing.
+    // Anything that still has a removed volume open now sees an empty device.
     gone.iter().for_each(|volume| volume.exchange(nothing.clone()));
     halted.0.clear();
     (group.text, group.pvs, group.wanted, group.parts) = (wish.text, wish.pvs, wish.wanted, parts);
@@ -256,7 +257,7 @@ pub(crate) fn exchange<T>(
     suspended.resume_all_but_thin(&group.parts);
     keep(group, keepers);
     for pool in &group.parts.pools {
-        // It is tried again, and whoever wants to use what comes of it is told.
+        // A failure is retried, and is reported to anything that needs the result.
         if let Err(e) = pool.tell(&group.text) {
             tracing::error!("VG {}: {e}", group.text.name);
         }
@@ -265,7 +266,7 @@ pub(crate) fn exchange<T>(
     Ok(given)
 }
 
-/// How fast the images of an LV may be copied: what `lvchange --minrecoveryrate` and `--maxrecoveryrate` say, in KiB a second.
+/// Returns an LV's resync rate limits, which `lvchange --minrecoveryrate` and `--maxrecoveryrate` set in KiB/s.
 fn rates(text: &VolumeGroup, lv: Uuid) -> Rates {
     let lv = text.lvs.iter().find(|other| other.uuid == lv);
     let raid = lv.into_iter().flat_map(|lv| &lv.segments).find_map(|segment| match &segment.kind {
@@ -281,7 +282,7 @@ fn rates(text: &VolumeGroup, lv: Uuid) -> Rates {
     }
 }
 
-/// Has images kept that need it: all of a raid, and of extents that move the first ones.
+/// Starts the resync workers that are needed: for every raid, and for the first unfinished segment of each move.
 pub(crate) fn keep(group: &Group, keepers: &Keepers) {
     let mut moves: Vec<Uuid> = Vec::new();
     for images in &group.parts.images {

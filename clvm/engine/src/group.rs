@@ -1,4 +1,4 @@
-//! A volume group of which LVs are in use.
+//! The runtime state of a volume group with active LVs.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -15,14 +15,14 @@ use crate::made::{Images, Seen};
 use crate::pools::{InUse, of_text};
 use crate::spec::{Spec, Spot, View, What};
 
-/// What an LV may lack.
+/// The mode in which an LV was activated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Mode {
-    /// What is missing reads as an error.
+    /// PVs may be missing. Reads of the missing parts fail.
     pub partial: bool,
-    /// Images of a raid.
+    /// Raid images may be missing.
     pub degraded: bool,
-    /// No other node may use it.
+    /// No other node may activate the LV.
     #[serde(default)]
     pub exclusive: bool,
     /// Writes are refused on this node, whatever the volume's permission is.
@@ -30,13 +30,13 @@ pub(crate) struct Mode {
     pub read_only: bool,
 }
 
-/// An LV that is in use, itself or by others that lie on it.
+/// An LV that is active, either directly or because other LVs are stacked on it.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     pub spec: Spec,
-    /// Its parts: what others lie on.
+    /// The volume that maps the LV's segments. Other LVs are stacked on it.
     pub base: Arc<Volume>,
-    /// What users have. Of a plain one, the same.
+    /// The volume that users open. For a plain LV, it is the same as `base`.
     pub outer: Arc<Volume>,
 }
 
@@ -46,13 +46,13 @@ impl Node {
     }
 }
 
-/// See the module.
+/// The devices and runtime objects that implement a VG's active LVs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Parts {
-    /// Each behind those that it lies on.
+    /// In dependency order: each LV follows those that it is stacked on.
     pub nodes: Vec<Node>,
     pub images: Vec<Arc<Images>>,
-    /// By their LVs.
+    /// The snapshot stores, with the UUIDs of their LVs.
     pub stores: Vec<(Uuid, Arc<Store>)>,
     pub seen: Vec<Seen>,
     pub pools: Vec<Arc<InUse>>,
@@ -74,14 +74,14 @@ impl Parts {
     }
 }
 
-/// See the module.
+/// A VG with active LVs.
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
-    /// The text that counts.
+    /// The current metadata.
     pub text: VolumeGroup,
-    /// Those that are open, by their UUIDs.
+    /// The open PVs, by UUID.
     pub pvs: BTreeMap<Uuid, Pv>,
-    /// LVs that somebody wants to use.
+    /// The LVs that were explicitly activated.
     pub wanted: BTreeMap<Uuid, Mode>,
     pub parts: Parts,
 }
@@ -98,7 +98,7 @@ impl Group {
     }
 }
 
-/// What is to be told of an LV beside its name.
+/// The status fields of an LV.
 #[derive(Default)]
 struct Told {
     sync: Option<u32>,
@@ -111,7 +111,7 @@ struct Told {
 /// The parts of a group by LV, so that listing all volumes takes linear time.
 #[derive(Default)]
 struct Index<'g> {
-    /// The names of the LVs that lie on each one.
+    /// The names of the LVs that are stacked on each LV.
     above: HashMap<Uuid, Vec<&'g str>>,
     images: HashMap<Uuid, Vec<&'g Arc<Images>>>,
     stores: HashMap<Uuid, &'g Arc<Store>>,
@@ -148,7 +148,7 @@ impl<'g> Index<'g> {
 }
 
 impl Group {
-    /// The active volumes, with the LVs that others lie on. `users` gives the users of a device.
+    /// Lists the active volumes and their underlying LVs. `users` returns the users of a device.
     pub fn list(&self, users: impl Fn(&str) -> Vec<String>) -> Vec<Active> {
         let (index, group_uuid) = (Index::of(&self.parts), self.text.uuid.to_string());
         let active = |node: &Node| {
@@ -187,7 +187,7 @@ impl Group {
         let mut told = Told::default();
         let images = index.images.get(&node.spec.uuid).map_or(&[][..], Vec::as_slice);
         if !images.is_empty() {
-            // Parts that are not kept the same are where they should be.
+            // Segments that are not mirrored count as in sync.
             let kept: u64 = images.iter().map(|images| images.place.1).sum();
             let whole = u128::from(node.spec.bytes().saturating_sub(kept)) * 10_000;
             let shares = images
@@ -222,7 +222,7 @@ impl Group {
 }
 
 impl Group {
-    /// How full a pool is, and how much of a thin volume is there.
+    /// Fills in how full a pool is, or how much of a thin volume is allocated.
     fn tell_thin(&self, index: &Index<'_>, node: &Node, told: &mut Told) {
         let share = |(used, all): (u64, u64)| (all > 0).then(|| base::share(used, all));
         match node.spec.parts.first() {
@@ -250,7 +250,7 @@ impl Group {
     }
 }
 
-/// LVs that something lies on.
+/// Returns the LVs that a segment is stacked on.
 fn below(what: &What) -> Vec<Uuid> {
     let of = |spot: &Spot| if let Spot::Lv(uuid, _) = spot { Some(*uuid) } else { None };
     match what {
@@ -264,7 +264,7 @@ fn below(what: &What) -> Vec<Uuid> {
     }
 }
 
-/// Why images are not as they should be.
+/// Describes the health problem of an image set, if it has one.
 fn trouble(images: &Images) -> Option<String> {
     let progress = images.copies.progress();
     if progress.is_broken {

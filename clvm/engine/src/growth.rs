@@ -1,4 +1,4 @@
-//! Pools and stores of snapshots that fill up: they grow as lvm.conf has it, and the log says how full they are.
+//! Extends thin pools and snapshot stores automatically as lvm.conf specifies, and logs how full they are.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,13 +16,13 @@ use crate::pools::of_text;
 use crate::refused::Refused;
 use crate::volumes::Volumes;
 
-/// The log tells from here on, in hundredths of a percent, and again after each step.
+/// Usage is logged from this level on, and again at each further step. Both are in hundredths of a percent.
 const TOLD_FROM: u32 = 8000;
 const STEP: u32 = 500;
-/// After which time lvm.conf is read again, and what did not grow is tried again.
+/// The interval for rereading lvm.conf and for retrying a failed extension.
 const AGAIN: Duration = Duration::from_secs(5);
 
-/// Those of lvm.conf.
+/// The autoextend policies from lvm.conf.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Policies {
     pub pools: Policy,
@@ -50,22 +50,22 @@ impl Policies {
     }
 }
 
-/// What is remembered from look to look.
+/// The autoextend state between polls.
 #[derive(Debug, Default)]
 pub(crate) struct Growth {
     read: Option<Instant>,
     /// `allocation/cling_tag_list`
     sites: Vec<String>,
-    /// How full each was when that was told last.
+    /// The last recorded usage step of each LV.
     told: BTreeMap<Uuid, u32>,
-    /// Those that cannot grow, and since when.
+    /// The LVs that could not be extended, with the time of the last attempt.
     stuck: BTreeMap<Uuid, Instant>,
 }
 
-/// An LV that fills up.
+/// An LV that can fill up.
 struct Filling<'g> {
     lv: &'g LogicalVolume,
-    /// What to call it when it is to grow, and its extents.
+    /// The name under which the LV is extended. `extents` is its current size.
     name: &'g str,
     extents: u32,
     full: u32,
@@ -102,7 +102,7 @@ fn fillings(group: &Group, policies: Policies) -> Vec<Filling<'_>> {
 }
 
 impl Growth {
-    /// Forgets what is not in use any more.
+    /// Forgets LVs that no longer belong to an active VG.
     pub fn tidy(&mut self, groups: &[Group]) {
         let is_there =
             |uuid: &Uuid| groups.iter().any(|group| group.text.lvs.iter().any(|lv| lv.uuid == *uuid));
@@ -112,7 +112,7 @@ impl Growth {
 }
 
 impl Volumes {
-    /// Has what is nearly full grow, one of them at a time.
+    /// Extends LVs that are nearly full, at most one per call.
     pub(crate) fn grow(&self, group: &Group, growth: &mut Growth) {
         if growth.read.is_none_or(|read| read.elapsed() >= AGAIN) {
             growth.read = Some(Instant::now());
@@ -152,7 +152,7 @@ impl Volumes {
                 Ok(()) => {
                     tracing::info!("{what}, and has grown from {extents} to {size} extents");
                     growth.stuck.remove(&lv.uuid);
-                    // The next look sees the new text.
+                    // Leave the other LVs to the next poll, which sees the new metadata.
                     return;
                 }
                 Err(e) => {

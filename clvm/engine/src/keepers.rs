@@ -1,4 +1,4 @@
-//! The thread that copies what images lack, and writes their logs.
+//! The reactor thread that resyncs images and writes their logs.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -17,11 +17,11 @@ use reactor::{Event, Home, Resident, clock};
 
 use crate::refused::Refused;
 
-/// How long one may take to start, or to end what it has begun.
+/// The timeout for starting a worker, or for its in-flight work to finish.
 const LIMIT: Duration = Duration::from_secs(20);
-/// How often marks are looked at before images are put away.
+/// The number of passes that clear dirty marks before an image set is closed.
 const TIDIED: usize = 4;
-/// Between two looks.
+/// The poll interval.
 const PAUSE: Duration = Duration::from_millis(5);
 
 thread_local! {
@@ -29,19 +29,19 @@ thread_local! {
     static MERGERS: RefCell<HashMap<u64, Merger>> = RefCell::default();
 }
 
-/// Tells them apart.
+/// Returns a unique worker ID.
 fn number() -> u64 {
     static NUMBERS: AtomicU64 = AtomicU64::new(0);
     NUMBERS.fetch_add(1, Ordering::Relaxed)
 }
 
-/// See the module. The thread starts with the first one that is kept.
+/// The owner of the resync thread, which is started on first use.
 #[derive(Debug, Default)]
 pub(crate) struct Keepers {
     home: Mutex<Option<Home>>,
 }
 
-/// What is kept for images; dropped, it ends.
+/// A handle to the resync worker of an image set. Dropping it stops the worker.
 pub(crate) struct Kept {
     number: u64,
     home: Home,
@@ -64,7 +64,7 @@ impl Keepers {
         Ok(home.insert(started).clone())
     }
 
-    /// Keeps these images the same.
+    /// Starts a worker that keeps these images in sync.
     pub fn keep(&self, copies: &Copies) -> Result<Arc<Kept>, Refused> {
         let failed = |e: &dyn fmt::Display| Refused::new(format!("nobody keeps the images the same: {e}"));
         let home = self.home().map_err(|e| failed(&e))?;
@@ -78,7 +78,7 @@ impl Keepers {
         Ok(Arc::new(Kept { number, home }))
     }
 
-    /// Brings a snapshot back to its origin.
+    /// Starts merging a snapshot into its origin.
     pub fn merge(&self, merging: &Arc<Merging>) -> Result<Merged, Refused> {
         let failed = |e: &dyn fmt::Display| Refused::new(format!("a snapshot is not merged: {e}"));
         let home = self.home().map_err(|e| failed(&e))?;
@@ -94,10 +94,10 @@ impl Keepers {
         Ok(Merged { number, home, told })
     }
 
-    /// Looks for regions whose marks can go, in all of them.
+    /// Asks all workers to clear the dirty marks that are no longer needed.
     pub fn tidy(&self) {
         if let Some(home) = &*self.home.lock().unwrap_or_else(PoisonError::into_inner) {
-            // Without room for that, the thread has enough to do.
+            // If the queue is full, the thread is busy enough, and this pass can be skipped.
             let _ = home.run(|_| {
                 let all: Vec<_> = KEEPERS.with_borrow(|keepers| keepers.values().cloned().collect());
                 all.iter().for_each(|keeper| keeper.tidy());
@@ -105,7 +105,7 @@ impl Keepers {
         }
     }
 
-    /// Ends the thread.
+    /// Stops the thread.
     pub fn stop(&self) {
         if let Some(home) = self.home.lock().unwrap_or_else(PoisonError::into_inner).take() {
             home.stop();
@@ -114,7 +114,7 @@ impl Keepers {
     }
 }
 
-/// Calls those who wait for a time.
+/// The reactor handler that runs workers whose timers have expired.
 struct Turns;
 
 impl Resident for Turns {
@@ -140,7 +140,7 @@ fn of(number: u64) -> Option<Rc<Keeper>> {
 }
 
 impl Kept {
-    /// Has nothing of it reach an image any more.
+    /// Pauses the worker, and waits until it has no I/O in flight to any image.
     pub fn halt(&self) -> Result<(), Refused> {
         let number = self.number;
         self.until(LIMIT, move || {
@@ -151,10 +151,10 @@ impl Kept {
         })
     }
 
-    /// After [`Kept::halt`].
+    /// Resumes the worker after [`Kept::halt`].
     pub fn go_on(&self) {
         let number = self.number;
-        // A thread that is gone has nothing to go on with.
+        // If the thread has exited, there is nothing to resume.
         let _ = self.home.run(move |_| {
             if let Some(keeper) = of(number) {
                 keeper.go_on();
@@ -162,9 +162,9 @@ impl Kept {
         });
     }
 
-    /// Nobody uses the images any more: takes the marks away, so that the next start has nothing to copy.
+    /// Clears the dirty marks of images that are no longer in use, so that the next activation needs no resync.
     pub fn put_away(&self, copies: &Copies) {
-        // What was written a moment ago is looked at twice.
+        // A recently written region needs two passes.
         for _ in 0..TIDIED {
             let number = self.number;
             let tidied = self.halt().and_then(|()| {
@@ -204,10 +204,10 @@ impl Kept {
     }
 }
 
-/// How a merge went.
+/// The result of a merge, once it has finished.
 type Told = Mutex<Option<Result<(), IoError>>>;
 
-/// A merge that is under way or over; dropped, it stops.
+/// A handle to a running or finished merge. Dropping it stops the merge.
 #[derive(Debug)]
 pub(crate) struct Merged {
     number: u64,

@@ -1,4 +1,4 @@
-//! What the next daemon has to know: the volumes that were in use when this one ended, and where their PVs were.
+//! The state saved for the next daemon: the volumes that were active when this one exited, and the devices of their PVs.
 
 use std::collections::BTreeMap;
 
@@ -11,24 +11,24 @@ use state::{StateError, Stored};
 use crate::api::{Activate, Share};
 use crate::group::{Group, Mode};
 
-/// The file. Where the machine starts anew, `vgchange -aay` decides, or [`crate::start`].
+/// The state file. It does not survive a reboot, after which `vgchange -aay` or [`crate::start`] decides what is activated.
 pub const FILE: &str = "/run/plinth/volumes.json";
 
-/// A group with volumes in use.
+/// The saved state of a VG with active volumes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeptGroup {
     pub name: String,
     pub uuid: String,
     pub volumes: Vec<KeptVolume>,
-    /// By their UUIDs.
+    /// The device names of its PVs, by UUID.
     pub devices: BTreeMap<String, String>,
     /// Its system ID.
     #[serde(default)]
     pub owner: String,
-    /// Some are not among `devices`.
+    /// Some of its PVs are not in `devices`.
     #[serde(default)]
     pub lacks_pvs: bool,
-    /// Why they are not in use now.
+    /// Why its volumes have not been reactivated yet.
     #[serde(skip)]
     pub why: String,
 }
@@ -51,7 +51,7 @@ impl Stored for Kept {
 }
 
 impl KeptGroup {
-    /// One without volumes.
+    /// Creates an entry without volumes.
     pub fn new(text: &VolumeGroup, devices: BTreeMap<String, String>) -> KeptGroup {
         KeptGroup {
             name: text.name.clone(),
@@ -68,14 +68,14 @@ impl KeptGroup {
         let by_uuid = group.text.by_uuid();
         let volume = |(uuid, mode): (&clvm_metadata::Uuid, &Mode)| {
             let lv = *by_uuid.get(uuid)?;
-            // No backup outlives the daemon.
+            // Skip backup snapshot stores, because no backup outlives the daemon.
             crate::copy::room_of(lv).is_none().then(|| KeptVolume {
                 name: lv.name.clone(),
                 uuid: uuid.to_string(),
                 mode: *mode,
             })
         };
-        // Also those that no volume in use lies on: without them, the group could not be changed.
+        // Include PVs that no active volume uses, because the VG cannot be changed without them.
         let others =
             group.text.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING) && !pv.device.is_empty());
         let mut devices: BTreeMap<String, String> =
@@ -87,7 +87,7 @@ impl KeptGroup {
         }
     }
 
-    /// What brings one of them back.
+    /// Returns the request that reactivates one of the volumes.
     pub fn activate(&self, volume: &KeptVolume) -> Activate {
         Activate {
             group: self.name.clone(),

@@ -9,7 +9,7 @@ use crate::options::Given;
 use crate::session::{Done, Fail, Session};
 use crate::world::World;
 
-/// Options that change the text.
+/// Options that change the metadata.
 const CHANGES: [&str; 18] = [
     "logicalvolume",
     "maxphysicalvolumes",
@@ -30,10 +30,10 @@ const CHANGES: [&str; 18] = [
     "clustered",
     "majoritypvs",
 ];
-/// Options that do something else.
+/// Options that act without changing the metadata.
 const OTHERS: [&str; 6] = ["activate", "refresh", "poll", "monitor", "lockstart", "lockstop"];
 
-/// Whether the text of a group is to change.
+/// Whether the options change the VG's metadata.
 pub fn has_changes(given: &Given) -> bool {
     given.has_any(&CHANGES)
 }
@@ -79,7 +79,7 @@ fn check_inactive(world: &World, group: &VolumeGroup, before: &str) -> Done {
     )))
 }
 
-/// Comes to the lockspace of a shared group, or leaves it. Who waits for a start that goes on waits here, too.
+/// Joins or leaves the lockspace of a shared VG. A request to wait for a start in progress is also handled here.
 fn lockspace(session: &mut Session<'_, '_>, name: &str) -> Done {
     let world = session.look()?;
     let group = session.group(&world, name)?;
@@ -117,7 +117,7 @@ fn activate_all(session: &mut Session<'_, '_>, name: &str) -> Done {
         Some(wanted) => activate::change(session, &world, group, &all, wanted),
         None => return Ok(()),
     };
-    // As it is now: what the daemon says, or nothing.
+    // Count the volumes that the daemon now reports as active. Without a daemon there are none.
     let now = session.look()?;
     let active =
         group.lvs.iter().filter(|lv| all.contains(&lv.name) && now.states.active(lv).is_some()).count();
@@ -125,7 +125,7 @@ fn activate_all(session: &mut Session<'_, '_>, name: &str) -> Done {
     done
 }
 
-/// Whether a group in its state may have the changes that are asked for.
+/// Checks that the VG's state allows the requested changes.
 fn check_allowed(given: &Given, group: &VolumeGroup) -> Done {
     if given.has("majoritypvs") {
         let there = group.pvs.iter().filter(|pv| !pv.flags.has(&Flags::MISSING)).count();
@@ -168,7 +168,7 @@ fn changed(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup) ->
     let tags = |name: &str| {
         given.values(name).into_iter().map(|tag| tag.trim_start_matches('@')).collect::<Vec<_>>()
     };
-    // Also where nothing of this is asked for: whether the group may be changed at all.
+    // Call this even without tags, because it checks that the VG may be changed.
     next = tag_group(&next, &tags("addtag"), &tags("deltag"))?;
     if let Some(most) = given.number("logicalvolume") {
         let count = group.visible().into_iter().filter(|is_visible| *is_visible).count();
@@ -261,7 +261,7 @@ fn new_owner(
     Ok(set_system_id(next, Some(id).filter(|id| !id.is_empty()))?)
 }
 
-/// Other extents, of which LVs and PVs have whole ones all the same.
+/// Changes the extent size. All segments and PVs must still consist of whole extents.
 fn resize_extents(group: &VolumeGroup, size: u32) -> Done<VolumeGroup> {
     let old = group.extent_size;
     if size == 0 || (!size.is_power_of_two() && !size.is_multiple_of(256)) {

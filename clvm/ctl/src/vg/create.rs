@@ -70,10 +70,10 @@ fn check_unused_name(world: &World, name: &str) -> Done {
     }
 }
 
-/// What the lock manager has to know: the cluster's name.
+/// Returns the lock arguments for the lock manager, which contain the cluster's name.
 ///
 /// # Errors
-/// There is no such lock manager here.
+/// The lock type is not supported, or the cluster's name cannot be read.
 pub fn lock_args(session: &Session<'_, '_>, kind: &str) -> Done<String> {
     if kind != "dlm" {
         return Err(Fail::failed(format!("Lock type {kind} is not supported: dlm or none would be right.")));
@@ -94,7 +94,7 @@ pub fn lock_args(session: &Session<'_, '_>, kind: &str) -> Done<String> {
     Ok(format!("1.0.0:{name}"))
 }
 
-/// The devices that the operands name, as PVs without a group, and the labels that have to be written first.
+/// Resolves the operands to orphan PVs. Also returns the new labels that must be written first.
 fn plan_pvs(session: &mut Session<'_, '_>, world: &World) -> Done<(Vec<PlannedPv>, Vec<NewPv>)> {
     let mut names = session.given.operands[1..].to_vec();
     let mut seen = std::collections::HashSet::new();
@@ -122,7 +122,7 @@ fn plan_pvs(session: &mut Session<'_, '_>, world: &World) -> Done<(Vec<PlannedPv
     Ok((planned, pvs))
 }
 
-/// Refuses a device that belongs to a group, or whose PV is on another disk too.
+/// Refuses a device that belongs to a VG, or whose PV also appears on another disk.
 fn check_orphan(world: &World, name: &str, at: usize) -> Done {
     let uuid = world.looked.label(at).map(|label| label.uuid);
     let duplicate = world.looked.duplicates.iter().find(|duplicate| Some(duplicate.label.uuid) == uuid);
@@ -144,7 +144,7 @@ fn check_orphan(world: &World, name: &str, at: usize) -> Done {
     Err(Fail { code: 5, lines })
 }
 
-/// Writes the labels of new PVs, and reads the devices again.
+/// Writes the labels of new PVs, and rereads the devices.
 fn write_pvs(session: &mut Session<'_, '_>, world: World, planned: &[PlannedPv]) -> Done<World> {
     pvcreate::write(session, &world, planned)?;
     Ok(if planned.is_empty() { world } else { session.again(world) })
@@ -168,7 +168,7 @@ pub fn extend(session: &mut Session<'_, '_>) -> Done {
     Ok(())
 }
 
-/// PVs that were away are back with their data.
+/// Implements `--restoremissing`, for missing PVs that have returned with their data intact.
 fn restore_missing(session: &mut Session<'_, '_>, world: &World, name: &str) -> Done {
     let group = session.group(world, name)?;
     let mut next = group.clone();

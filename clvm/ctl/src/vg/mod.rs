@@ -1,4 +1,4 @@
-//! Commands for groups.
+//! Commands for VGs.
 
 pub mod backup;
 pub mod change;
@@ -16,7 +16,8 @@ use crate::lost;
 use crate::session::{Done, Fail, Session};
 use crate::world::{View, World};
 
-/// The names of the groups that the operands and `--select` mean, in their order, and what was not found.
+/// Resolves the operands and `--select` to VG names and UUIDs, in order. The second value is an error if an operand was not
+/// found.
 pub fn names(session: &mut Session<'_, '_>, world: &World) -> Done<(Vec<(String, Uuid)>, Done)> {
     let views: Vec<View<'_>> = session.views(world);
     let Chosen { found, mut done } = groups(session, &views);
@@ -40,7 +41,7 @@ pub fn names(session: &mut Session<'_, '_>, world: &World) -> Done<(Vec<(String,
     Ok((groups, done))
 }
 
-/// Does something with each group that is meant; what fails does not keep the others.
+/// Calls `change` for each selected VG. A failure in one VG does not stop the others.
 pub fn each(
     session: &mut Session<'_, '_>,
     mut change: impl FnMut(&mut Session<'_, '_>, &str) -> Done,
@@ -78,7 +79,7 @@ pub fn rename(session: &mut Session<'_, '_>) -> Done {
     if world.looked.named(&new).next().is_some() {
         return Err(Fail::failed(format!("New VG name \"{new}\" already exists")));
     }
-    // Other nodes, and device-mapper, would go on with the old name.
+    // Other nodes and device-mapper would keep using the old name.
     let is_bound = |lv: &&LogicalVolume| {
         world.states.is_in_kernel(group, lv)
             || clvm_engine::is_clustered(group) && world.states.active(lv).is_some()
@@ -96,10 +97,10 @@ pub fn rename(session: &mut Session<'_, '_>) -> Done {
     Ok(())
 }
 
-/// Whether a new group may have that name.
+/// Checks that a name is valid for a new VG.
 ///
 /// # Errors
-/// It has letters that it should not have.
+/// The name contains invalid characters.
 pub fn check_name(session: &Session<'_, '_>, name: &str) -> Done {
     if clvm_metadata::vg::check_name(name).is_ok() {
         return Ok(());
@@ -148,7 +149,7 @@ pub fn check(session: &mut Session<'_, '_>) -> Done {
         if missing > 0 {
             return Err(Fail::failed(format!("The volume group is missing {missing} physical volumes.")));
         }
-        // A command that lost its power before its change counted leaves nothing to put right.
+        // A change that was interrupted before it took effect needs no repair.
         if found.findings.iter().all(|finding| matches!(finding.what, Fault::Unfinished { .. })) {
             return Ok(());
         }
@@ -156,7 +157,7 @@ pub fn check(session: &mut Session<'_, '_>) -> Done {
     })
 }
 
-/// Has the PVs say the same as their group.
+/// Sets or clears the exported flag on a VG and all its PVs.
 fn mark_exported(group: &VolumeGroup, is_exported: bool) -> VolumeGroup {
     let mut next = group.clone();
     next.flags.set(&Flags::EXPORTED, is_exported);

@@ -29,7 +29,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
         return without_missing(session, &world, group);
     }
     let pvs = if pvs.is_empty() {
-        // All that have nothing on them, but for the last one.
+        // Remove all empty PVs, but keep at least one PV in the VG.
         let space = Space::of(group);
         let (free, used): (Vec<usize>, Vec<usize>) =
             (0..group.pvs.len()).partition(|at| space.used_count(*at) == 0);
@@ -68,7 +68,7 @@ pub fn run(session: &mut Session<'_, '_>) -> Done {
     done
 }
 
-/// `--removemissing`
+/// Implements `--removemissing`.
 fn without_missing(session: &mut Session<'_, '_>, world: &World, group: &VolumeGroup) -> Done {
     let name = &group.name;
     if !group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING)) {
@@ -114,7 +114,7 @@ fn take_out_of_use(
     deactivate(session, world, group, &active)
 }
 
-/// Takes metadata areas into use again where the last ones in use are to leave.
+/// Re-enables ignored metadata areas if the last areas in use are about to leave the VG.
 fn with_area(session: &mut Session<'_, '_>, world: World, next: &VolumeGroup) -> Done<World> {
     let looked = &world.looked;
     if session.is_test() || !targets(next, &looked.found).is_empty() {

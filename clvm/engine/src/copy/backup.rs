@@ -1,4 +1,4 @@
-//! The node that copies a volume out.
+//! The coordinator of a backup, on the node that reads the volume.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,24 +19,24 @@ use crate::exchange::Suspended;
 use crate::refused::Refused;
 use crate::volumes::Volumes;
 
-/// The room is this part of the volume for each node, unless somebody says otherwise.
+/// By default, each node's area in the snapshot store is the volume's size divided by this.
 const ROOM_SHARE: u64 = 10;
-/// Or this much, if that is more.
+/// The minimum default size of a node's area.
 const ROOM_BYTES_MIN: u64 = 256 << 20;
 
-/// Where a file system may be mounted on the volume.
+/// The nodes on which the volume may have a mounted file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mounted {
-    /// None is frozen.
+    /// No node, because no file system is frozen.
     Nowhere,
-    /// This node's is.
+    /// Only this node, whose file system is frozen.
     Here,
-    /// It is frozen on all nodes, or is not meant to be.
+    /// Any node, because the file system is frozen on all nodes or the user asked for no freeze.
     Anywhere,
 }
 
-/// A backup under way. Whatever fails, [`Backup::end`] follows.
+/// A backup in progress. [`Backup::end`] must be called, even after a failure.
 pub struct Backup<'a> {
     turn: Turn<'a>,
     lvm: &'a Lvm<'a>,
@@ -48,10 +48,10 @@ pub struct Backup<'a> {
 }
 
 impl<'a> Backup<'a> {
-    /// Takes the right to it; nothing is changed yet.
+    /// Takes the volume's copy lock. Nothing is changed yet.
     ///
     /// # Errors
-    /// There is no such volume, or somebody else copies it.
+    /// The volume does not exist, or another backup or restore of it is running.
     pub fn of(
         volumes: &'a Volumes,
         (group, name): (&str, &str),
@@ -63,12 +63,13 @@ impl<'a> Backup<'a> {
         Ok(Backup { turn, lvm, text, name: name.to_owned(), id, was_active, reader: None })
     }
 
-    /// The volume's.
+    /// Returns the volume's UUID.
     pub fn uuid(&self) -> Uuid {
         self.turn.lv
     }
 
-    /// Does all that takes time before the moment. `room_bytes`: for all nodes together; none: as usual, as far as the group has it.
+    /// Does all the slow work before the snapshot is taken. `room_bytes` is the size of the snapshot store for all nodes
+    /// together. `None` selects the default size, limited to the VG's free space.
     ///
     /// # Errors
     /// A node cannot take part.
@@ -81,7 +82,7 @@ impl<'a> Backup<'a> {
         let size_bytes = device.map_or(0, |device| device.geometry().size_bytes);
         self.remove_rooms()?;
         let nodes = self.turn.others.as_ref().map_or_else(|| vec![0], |others| others.nodes().1);
-        // Records take a sixteenth.
+        // Allow for the records, which take a sixteenth of the store.
         let each = (size_bytes / ROOM_SHARE).max(ROOM_BYTES_MIN).min(size_bytes + size_bytes / 8);
         let room = self.make_room(room_bytes, each.saturating_mul(nodes.len() as u64))?;
         let step = |may_be_mounted| Step::Prepare {
@@ -106,7 +107,7 @@ impl<'a> Backup<'a> {
         share.ok_or_else(|| Refused::new("the volume was deactivated"))
     }
 
-    /// Its name; none: it would have no extents.
+    /// Creates the snapshot store and returns its name, or `None` if it would have no extents.
     fn make_room(&self, given: Option<u64>, usual: u64) -> Result<Option<String>, Refused> {
         let text = self.turn.volumes.text_named(&self.text.name)?;
         let (space, extent_bytes) = (Space::of(&text), u64::from(text.extent_size) * 512);
@@ -126,13 +127,13 @@ impl<'a> Backup<'a> {
         Ok(Some(name))
     }
 
-    /// Those of this volume, and those of others in its group that nobody copies: their nodes have died.
+    /// Removes this volume's snapshot stores, and the stores that failed nodes left behind for other volumes of the VG.
     fn remove_rooms(&self) -> Result<(), Refused> {
         let volumes = self.turn.volumes;
         let text = volumes.text_named(&self.text.name)?;
         for (room, of) in text.lvs.iter().filter_map(|lv| Some((lv, room_of(lv)?))) {
             let other = (of != self.turn.lv).then(|| Turn::take(volumes, &text, of, Duration::ZERO));
-            // It may have been removed by who had the turn until now.
+            // The previous holder of the copy lock may have removed the store.
             if matches!(other, Some(Err(_)))
                 || other.is_some() && volumes.text_named(&text.name)?.lv(&room.name).is_none()
             {
@@ -151,11 +152,11 @@ impl<'a> Backup<'a> {
         Ok(())
     }
 
-    /// The moment: the volume waits on all nodes until each of them keeps what is overwritten. So no write is in the copy that followed
-    /// one which is not.
+    /// Takes the snapshot. The volume is suspended on all nodes until each of them has enabled copy-on-write. The copy therefore
+    /// never contains a write without the writes that preceded it.
     ///
     /// # Errors
-    /// A node cannot.
+    /// A node cannot start the snapshot.
     pub fn take(&self) -> Result<(), Refused> {
         let (turn, group) = (&self.turn, self.text.uuid);
         let _agreed = turn.others.as_ref().map(|others| others.alone(&self.text)).transpose()?;
@@ -171,10 +172,10 @@ impl<'a> Backup<'a> {
         begun.and(troubles.first().map_or(Ok(()), |why| Err(Refused::new(why))))
     }
 
-    /// Bytes as they were, in whole chunks. They count after the next [`Backup::check`].
+    /// Reads whole chunks of the snapshot. The data is valid only once the next [`Backup::check`] has succeeded.
     ///
     /// # Errors
-    /// The snapshot is spoiled.
+    /// The snapshot is invalid.
     pub fn read(&mut self, at: u64, len: usize) -> Result<Buf, Refused> {
         self.check_here(at)?;
         let (known, ways) = self.reader.as_mut().ok_or_else(|| Refused::new("there is no snapshot yet"))?;
@@ -182,25 +183,25 @@ impl<'a> Backup<'a> {
         read.map_err(|e| Refused::new(e.to_string()))
     }
 
-    /// Whether this node has kept everything until now. What lies before `done` is not read again.
+    /// Checks that this node's part of the snapshot is still valid. Data before `done` will not be read again.
     ///
     /// # Errors
-    /// It has not.
+    /// This node's part is invalid.
     pub fn check_here(&self, done: u64) -> Result<(), Refused> {
         self.turn.volumes.step(self.turn.lv, &Step::Check { id: self.id, done })
     }
 
-    /// The same of all nodes.
+    /// Checks that the snapshot is still valid on all nodes.
     ///
     /// # Errors
-    /// One has not, or may not have.
+    /// A node's part is invalid, or its state is unknown.
     pub fn check(&self, done: u64) -> Result<(), Refused> {
         let said = self.turn.everywhere(Step::Check { id: self.id, done });
-        // A node that was lost instead of answering has spoiled this node's part.
+        // Check locally afterwards: a node that failed instead of replying has invalidated this node's part.
         self.check_here(done).and(said)
     }
 
-    /// Leaves all as it was. What could not be, in words.
+    /// Ends the backup and restores the previous state. Returns a warning for each step that failed.
     pub fn end(mut self) -> Vec<String> {
         self.reader = None;
         let ended = self.turn.everywhere(Step::End(self.id));

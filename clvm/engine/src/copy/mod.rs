@@ -1,4 +1,4 @@
-//! Volumes that are copied out as they are at one moment, on whichever nodes they are in use, and copied back in.
+//! Point-in-time backups of volumes that may be in use on any node, and restores.
 //!
 //! ```text
 //!   the node that copies: Backup          all nodes: Snapshot
@@ -8,8 +8,10 @@
 //!   End, and removes the room
 //! ```
 //!
-//! Whatever disturbs a snapshot spoils it: a node comes or goes, the room is full, the volume is activated or reduced. Its users go on at
-//! once, and the next check fails the backup. So nothing is recovered after a crash, and the group's text has only a plain LV more.
+//! The "room" is the snapshot store, which holds the old contents of overwritten chunks. Any disturbance invalidates the
+//! snapshot: a node joins or leaves, the store fills up, or the volume is activated or reduced. The volume's I/O then continues
+//! immediately, and the next check fails the backup. Nothing needs recovery after a crash, and the only addition to the VG's
+//! metadata is a plain LV.
 
 mod backup;
 mod restore;

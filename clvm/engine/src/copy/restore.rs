@@ -1,4 +1,4 @@
-//! The node that copies a volume in: nobody else has it meanwhile.
+//! The coordinator of a restore. It has exclusive use of the volume while it writes.
 
 use std::sync::Arc;
 
@@ -11,30 +11,30 @@ use crate::api::{Activate, Share};
 use crate::refused::Refused;
 use crate::volumes::Volumes;
 
-/// A restore under way. Whatever fails after [`Restore::borrow`] was called, [`Restore::end`] follows.
+/// A restore in progress. Once [`Restore::borrow`] has been called, [`Restore::end`] must be called, even after a failure.
 pub struct Restore<'a> {
     turn: Turn<'a>,
     text: VolumeGroup,
     name: String,
-    /// How the volume was active on this node.
+    /// How the volume was active on this node before the restore.
     before: Option<Activate>,
-    /// It is not in the registry meanwhile, so that nobody begins to use it.
+    /// The volume's device. It is removed from the registry during the restore, so that nothing can open it.
     hidden: Option<Arc<dyn BlockDevice>>,
 }
 
 impl<'a> Restore<'a> {
-    /// Whether a group has a volume of that name.
+    /// Whether a VG has a volume of that name.
     ///
     /// # Errors
-    /// There is no such group.
+    /// The VG does not exist.
     pub fn is_there(volumes: &Volumes, (group, name): (&str, &str)) -> Result<bool, Refused> {
         Ok(volumes.text_named(group)?.lv(name).is_some())
     }
 
-    /// Takes the right to write so many bytes; nothing is changed yet.
+    /// Takes the volume's copy lock for a restore of `bytes` bytes. Nothing is changed yet.
     ///
     /// # Errors
-    /// There is no such volume, it is too small, or somebody uses it.
+    /// The volume does not exist, is too small, or is in use.
     pub fn of(volumes: &'a Volumes, (group, name): (&str, &str), bytes: u64) -> Result<Restore<'a>, Refused> {
         let text = volumes.text_named(group)?;
         let turn = Turn::of(volumes, &text, name)?;
@@ -52,10 +52,10 @@ impl<'a> Restore<'a> {
         Ok(Restore { turn, text, name: name.to_owned(), before, hidden: None })
     }
 
-    /// Takes the volume from all nodes; gives its device.
+    /// Takes the volume out of use on all nodes, and returns its device.
     ///
     /// # Errors
-    /// Somebody has begun to use it.
+    /// The volume has been opened in the meantime.
     pub fn borrow(&mut self, lvm: &Lvm<'_>) -> Result<Arc<dyn BlockDevice>, Refused> {
         let (volumes, lv) = (self.turn.volumes, self.turn.lv);
         self.turn.there(Step::Lend).map_err(|e| Refused::busy(e.words))?;
@@ -65,18 +65,18 @@ impl<'a> Restore<'a> {
         let group = volumes.group_using(lv).ok_or_else(gone)?;
         volumes.check_unused(&group, &[lv])?;
         self.hidden = volumes.devices.registry().remove(&name);
-        // Who was quicker than that.
+        // Check again for a user that opened the device just before its removal.
         volumes.check_unused(&group, &[lv])?;
         self.hidden.clone().ok_or_else(gone)
     }
 
-    /// Gives it back to the nodes that had it. What could not be done, in words.
+    /// Reactivates the volume on the nodes that had it active. Returns a warning for each step that failed.
     pub fn end(self) -> Vec<String> {
         let (volumes, lv) = (self.turn.volumes, self.turn.lv);
         let alone = volumes.changes.lock();
         let name = volumes.group_using(lv).and_then(|group| group.device_name(lv));
         if let Some((name, device)) = name.zip(self.hidden) {
-            // A volume that was renamed meanwhile is there already.
+            // If the volume was renamed in the meantime, it is already in the registry.
             drop(volumes.devices.registry().insert(&name, device));
             volumes.around.came(&name);
         }

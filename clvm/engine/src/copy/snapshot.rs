@@ -1,4 +1,4 @@
-//! A node's part of a snapshot: changes of the volume wait until a thread has kept what they overwrite.
+//! One node's part of a backup snapshot. A write to the volume waits until a thread has saved the data that it overwrites.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
@@ -15,12 +15,12 @@ use reactor::Blocking;
 
 use crate::refused::Refused;
 
-/// How long changes wait for one copy: the room may lie on another disk, which hangs.
+/// The longest that writes wait for one copy. The store may be on another disk, which could hang.
 const STALL: Duration = Duration::from_secs(20);
-/// Between two looks at that.
+/// The interval between checks for a stalled copy.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// A thread's ways to a volume and to its snapshot's room.
+/// A thread's handles to a volume and its snapshot store.
 pub(super) struct Ways {
     volume: Blocking,
     room: Option<Blocking>,
@@ -43,12 +43,12 @@ impl Ways {
 fn carry_out(device: &Blocking, ask: Ask<'_>) -> Result<Buf, IoError> {
     match ask {
         Ask::Read(at, len) => device.read(at, len),
-        // A target that loses its cache must not take a record along.
+        // Use FUA, so that a target that loses its cache cannot lose a record.
         Ask::Write(at, bytes) => device.write(at, bytes, true).map(|()| Buf::zeroed(0)),
     }
 }
 
-/// What a node has that uses the volume.
+/// The devices and store area of a node on which the volume is active.
 #[derive(Clone, Debug)]
 pub(super) struct Share {
     pub volume: Arc<Volume>,
@@ -59,20 +59,20 @@ pub(super) struct Share {
 
 #[derive(Debug, Default)]
 struct State {
-    /// None: the volume is not active here, or the snapshot is spoiled.
+    /// `None` if the volume is not active on this node, or the snapshot is invalid.
     share: Option<Share>,
     spoiled: Option<String>,
-    /// Chunks that are still to be read.
+    /// The chunks that the backup has not read yet.
     needed: Range<u64>,
     kept: HashSet<u64>,
-    /// [`BATCH_MAX`] for each change that waits.
+    /// The chunks to save: at most [`BATCH_MAX`] for each waiting write.
     wanted: BTreeSet<u64>,
     callers: Vec<Caller>,
     busy_since: Option<Instant>,
     fill: u32,
 }
 
-/// See the module.
+/// One node's state of a backup snapshot.
 #[derive(Debug)]
 pub(super) struct Snapshot {
     pub id: u64,
@@ -91,13 +91,13 @@ impl Snapshot {
         lock(&self.state).share.clone()
     }
 
-    /// How much of the volume is read, and how full this node's area is, in hundredths of a percent.
+    /// Returns how much of the volume has been read and how full this node's area is, in hundredths of a percent.
     pub fn figures(&self) -> (u32, u32) {
         let state = lock(&self.state);
         (base::share(state.needed.start, state.needed.end.max(1)), state.fill)
     }
 
-    /// Starts the threads.
+    /// Starts the copy thread and the stall watchdog.
     pub fn prepare(self: &Arc<Self>, share: Share) -> Result<(), Refused> {
         let mut state = lock(&self.state);
         if let Some(why) = &state.spoiled {
@@ -115,7 +115,8 @@ impl Snapshot {
         both.map(drop).map_err(|e| Refused::new(format!("no thread for the snapshot: {e}")))
     }
 
-    /// Neither the thread that copies nor the one that reads can do this: both may hang on the same disk.
+    /// Invalidates the snapshot if a copy stalls. This needs its own thread, because the copy thread and the reader may both hang
+    /// on the same disk.
     fn watch(&self) {
         while self.check(0).is_ok() {
             if lock(&self.state).busy_since.is_some_and(|since| since.elapsed() > STALL) {
@@ -128,7 +129,7 @@ impl Snapshot {
         }
     }
 
-    /// What the volume has now is kept. It has to be suspended.
+    /// Starts preserving the volume's current contents. The volume must be suspended.
     pub fn begin(self: &Arc<Self>) -> Result<(), Refused> {
         if let Some(share) = &lock(&self.state).share {
             share.volume.set_guard(Some(Arc::clone(self) as Arc<dyn Guard>));
@@ -136,14 +137,14 @@ impl Snapshot {
         self.check(0)
     }
 
-    /// Whether all was kept until now. `done` bytes are read.
+    /// Checks that the snapshot is still valid, and records that the backup has read `done` bytes.
     pub fn check(&self, done: u64) -> Result<(), Refused> {
         let mut state = lock(&self.state);
         state.needed.start = state.needed.start.max(done / CHUNK_BYTES);
         state.spoiled.as_ref().map_or(Ok(()), |why| Err(Refused::new(why)))
     }
 
-    /// Nothing is kept from now on, and who waits goes on. The first reason stays.
+    /// Invalidates the snapshot: stops saving chunks and releases the waiting writes. Only the first reason is kept.
     pub fn spoil(&self, why: &str) {
         let mut state = lock(&self.state);
         if state.spoiled.is_some() {
@@ -179,7 +180,7 @@ impl Snapshot {
         Ok(())
     }
 
-    /// Waits for chunks to keep; none: it is over.
+    /// Waits for chunks to save. Returns `None` once the snapshot has ended.
     fn next(&self) -> Option<Vec<u64>> {
         let is_idle = |state: &mut State| state.spoiled.is_none() && state.wanted.is_empty();
         let mut state =

@@ -1,4 +1,4 @@
-//! What each node does for the one that copies, and what spoils its snapshots.
+//! The steps that each node runs for a backup or restore, and the events that invalidate its snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -18,16 +18,16 @@ use crate::refused::Refused;
 use crate::together::{here, is_clustered};
 use crate::volumes::Volumes;
 
-/// Snapshots that a node knows of at a time.
+/// The maximum number of snapshots that a node tracks.
 const SNAPSHOTS_MAX: usize = 64;
 
-/// The copies that a node takes part in, by the UUIDs of their volumes.
+/// The backups and restores that a node takes part in, by volume UUID.
 #[derive(Default)]
 pub(crate) struct Copies {
     snapshots: Mutex<BTreeMap<Uuid, Arc<Snapshot>>>,
-    /// What brings back those that another node writes.
+    /// The requests that reactivate the volumes which another node is restoring.
     lent: Mutex<BTreeMap<Uuid, Activate>>,
-    /// Those that this node copies.
+    /// The volumes that this node is backing up or restoring.
     pub(super) own: Mutex<BTreeSet<Uuid>>,
 }
 
@@ -45,7 +45,7 @@ impl Copies {
         known.ok_or_else(|| Refused::new("it knows nothing of the snapshot: it has joined the cluster since"))
     }
 
-    /// One node copies a volume at a time: so an earlier snapshot of it was forsaken.
+    /// Registers a snapshot. Only one node copies a volume at a time, so any earlier snapshot of it was abandoned.
     fn add(&self, lv: Uuid, snapshot: &Arc<Snapshot>) -> Result<(), Refused> {
         let mut snapshots = lock(&self.snapshots);
         snapshots.remove(&lv).inspect(|earlier| earlier.spoil("another backup has begun"));
@@ -63,7 +63,8 @@ impl Copies {
         self.all().values().filter(|one| one.is_clustered || !only_clustered).for_each(|one| one.spoil(why));
     }
 
-    /// These volumes are to wait, or all of a group. Changes that wait for a room which waits would never end.
+    /// Invalidates the snapshots whose store is among the `volumes` about to be suspended (empty means the whole VG). Writes that
+    /// wait for a suspended store would never complete.
     pub fn before_hold(&self, group: &Group, volumes: &[Uuid]) {
         for snapshot in self.all().values() {
             let Some((room, _)) = snapshot.share().and_then(|share| share.room) else { continue };
@@ -73,7 +74,7 @@ impl Copies {
         }
     }
 
-    /// A group is to be another one: no backup is in the way of that.
+    /// Invalidates the snapshots that a pending VG change affects, so that a backup never blocks a change.
     pub fn before_turn(&self, group: &Group, wish: &Wish, is_unused: &dyn Fn(&str) -> bool) {
         for (lv, snapshot) in self.all() {
             let (was, is) = (group.wanted.contains_key(&lv), wish.wanted.contains_key(&lv));
@@ -96,17 +97,18 @@ impl Copies {
 }
 
 impl Volumes {
-    /// The group of an LV that is active.
+    /// Returns the VG of an active LV.
     pub(super) fn group_using(&self, lv: Uuid) -> Option<Group> {
         lock(&self.groups).iter().find(|group| group.wanted.contains_key(&lv)).cloned()
     }
 
-    /// A node has come or gone, this one perhaps. It may have written what nobody kept.
+    /// Invalidates the clustered snapshots after a node, possibly this one, has joined or left. That node may have overwritten
+    /// data without saving it.
     pub fn members_changed(&self, why: &str) {
         self.copies.spoil_all(why, true);
     }
 
-    /// The backups that this node keeps a snapshot for, a line each.
+    /// Returns a status line for each backup for which this node maintains a snapshot.
     pub fn copies(&self) -> Vec<String> {
         let line = |(lv, snapshot): (Uuid, Arc<Snapshot>)| {
             let name = snapshot.share().and(self.group_using(lv))?.device_name(lv)?;
@@ -116,10 +118,10 @@ impl Volumes {
         self.copies.all().into_iter().filter_map(line).collect()
     }
 
-    /// Does this node's part for the one that copies a volume.
+    /// Runs this node's part of a backup or restore step.
     ///
     /// # Errors
-    /// The copy cannot go on.
+    /// The backup or restore cannot continue.
     pub fn step(&self, lv: Uuid, step: &Step) -> Result<(), Refused> {
         match step {
             Step::Prepare { id, room, nodes, may_be_mounted } => {
@@ -152,7 +154,7 @@ impl Volumes {
         }
     }
 
-    /// What makes an LV active as it is now.
+    /// Returns the request that would reactivate an LV in its current mode.
     pub(super) fn as_active(&self, lv: Uuid) -> Option<Activate> {
         let kept = KeptGroup::of(&self.group_using(lv)?);
         kept.volumes.iter().find(|volume| volume.uuid == lv.to_string()).map(|volume| kept.activate(volume))
@@ -170,7 +172,7 @@ impl Volumes {
         nodes: &[u32],
         may_be_mounted: bool,
     ) -> Result<(), Refused> {
-        // An activation comes before this, or finds the snapshot.
+        // Under this lock, an activation either completes first or sees the snapshot.
         let alone = self.changes.lock();
         let group = self.group_using(lv);
         let snapshot = Snapshot::new(id, group.as_ref().is_none_or(|group| is_clustered(&group.text)));

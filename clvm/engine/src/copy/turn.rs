@@ -1,4 +1,4 @@
-//! The right to copy a volume, which one command of the cluster has at a time.
+//! The copy lock of a volume: only one command in the cluster may back it up or restore it at a time.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,21 +13,21 @@ use crate::refused::Refused;
 use crate::together::{Others, here, is_clustered};
 use crate::volumes::Volumes;
 
-/// Begins the tag of a snapshot's room; the UUID of its volume follows.
+/// The prefix of a snapshot store's tag. The UUID of the source volume follows.
 pub(super) const TAG: &str = "plinth_backup_of_";
-/// How long a copy whose command was killed may take to clear up.
+/// How long to wait for the cleanup after a killed backup or restore command.
 const CLEARED: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Runs a command of lvm2's, which takes the group's lock and keeps to lvm.conf.
+/// Runs an lvm2 command, which takes the VG lock and honors lvm.conf.
 pub type Lvm<'a> = dyn Fn(&[&str]) -> Result<(), Refused> + 'a;
 
-/// The volume whose snapshot an LV is the room of.
+/// Returns the UUID of the source volume if `lv` is a backup's snapshot store.
 pub(crate) fn room_of(lv: &LogicalVolume) -> Option<Uuid> {
     lv.tags.iter().find_map(|tag| tag.strip_prefix(TAG)?.parse().ok())
 }
 
-/// See the module. It ends with this.
+/// A held copy lock. It is released on drop.
 pub(super) struct Turn<'a> {
     pub volumes: &'a Volumes,
     pub lv: Uuid,
@@ -39,7 +39,7 @@ fn right(lv: Uuid) -> String {
 }
 
 impl Volumes {
-    /// What the disks say of a group.
+    /// Reads a VG's metadata from its disks.
     pub(super) fn text_named(&self, group: &str) -> Result<VolumeGroup, Refused> {
         let known = lock(&self.groups).iter().find(|known| known.text.name == group).cloned();
         let looked = known.as_ref().map_or_else(|| self.look_at_all(), |known| Ok(self.look_at(known)))?;
@@ -53,7 +53,7 @@ impl Volumes {
 }
 
 impl<'a> Turn<'a> {
-    /// That of an LV, by its name.
+    /// Takes the copy lock of an LV, by name.
     pub fn of(volumes: &'a Volumes, text: &VolumeGroup, name: &str) -> Result<Turn<'a>, Refused> {
         let lv = text.lv(name).ok_or_else(|| Refusal::NoLv(name.to_owned(), text.name.clone()))?;
         if room_of(lv).is_some() {
@@ -84,19 +84,19 @@ impl<'a> Turn<'a> {
         Ok(turn)
     }
 
-    /// Has the other nodes do a step.
+    /// Runs a step on the other nodes.
     pub fn there(&self, step: Step) -> Result<(), Refused> {
         let troubles = self.others.as_ref().map(|others| others.step(self.lv, step)).unwrap_or_default();
         troubles.first().map_or(Ok(()), |why| Err(Refused::new(why)))
     }
 
-    /// Has all nodes do it.
+    /// Runs a step on all nodes.
     pub fn everywhere(&self, step: Step) -> Result<(), Refused> {
         self.volumes.step(self.lv, &step)?;
         self.there(step)
     }
 
-    /// Makes the volume active on this node, whatever the others have.
+    /// Activates the volume on this node, regardless of its state on other nodes.
     pub fn activate(
         &self,
         text: &VolumeGroup,
@@ -113,12 +113,12 @@ impl<'a> Turn<'a> {
                 share,
                 ..here(&volumes.look_at_all()?, text)?
             }),
-            // It knows whose the group is.
+            // Use lvchange, because it checks the VG's ownership.
             None => lvm(&["lvchange", "-ay", "-K", &format!("{}/{name}", text.name)]),
         }
     }
 
-    /// The name of the volume's device, which has to be there.
+    /// Returns the name of the volume's device, which must be in the registry.
     pub fn device_name(&self) -> Result<String, Refused> {
         let name = self.volumes.group_using(self.lv).and_then(|group| group.device_name(self.lv));
         name.filter(|name| self.volumes.devices.registry().get(name).is_some()).ok_or_else(|| {
@@ -126,7 +126,7 @@ impl<'a> Turn<'a> {
         })
     }
 
-    /// Takes the volume out of use on this node.
+    /// Deactivates the volume on this node.
     pub fn deactivate(&self) -> Result<(), Refused> {
         let active = self.volumes.as_active(self.lv);
         active.map_or(Ok(()), |wish| self.volumes.deactivate_here(&wish.group, &wish.volumes[0]))
