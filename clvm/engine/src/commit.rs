@@ -97,7 +97,7 @@ impl Volumes {
         Ok(pvs)
     }
 
-    /// [`crate::api::COMMIT`]: what there is to tell of it.
+    /// Handles a [`crate::api::COMMIT`]: writes the change and returns the warnings.
     ///
     /// # Errors
     /// Nothing was changed.

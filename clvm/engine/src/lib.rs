@@ -1,4 +1,4 @@
-//! Logical volumes that are in use: the node's part that makes devices of them, and changes their groups under them.
+//! The node daemon's volume engine. It creates devices for active logical volumes, and changes their VGs while they are in use.
 //!
 //! ```text
 //!   ACTIVATE, COMMIT ─▶ Volumes ─▶ Group: the text that counts, PVs that are open, LVs in use

@@ -1,5 +1,5 @@
-//! Groups in use here that are not this machine's any more: another one has taken them over by their system ID, or has made something else of
-//! their disks. Whoever went on with their volumes would write into what is somebody else's.
+//! Handles active VGs that this host no longer owns, because another host has changed their system ID or reused their disks.
+//! Continuing to use their volumes would overwrite the other host's data.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -15,14 +15,14 @@ use crate::refused::Refused;
 use crate::together::SILENT;
 use crate::volumes::Volumes;
 
-/// A group as it was while its volumes were in use.
+/// The identity, owner and devices of a VG at the time when its volumes were active.
 struct Known<'k> {
     uuid: Uuid,
     owner: &'k str,
     devices: BTreeSet<&'k String>,
 }
 
-/// A volume that was in use, and what brings it back.
+/// A previously active volume, and the request that reactivates it.
 pub(crate) type Again = (KeptVolume, Result<Activate, Refused>);
 
 fn owner_of(group: &VolumeGroup) -> &str {
@@ -30,7 +30,7 @@ fn owner_of(group: &VolumeGroup) -> &str {
 }
 
 impl Volumes {
-    /// Why this machine must not use a group; none also where its disks cannot be read now.
+    /// Returns why this host must not use a VG. Returns `None` if it may, or if the disks cannot be read now.
     fn judge(&self, looked: &Looked, known: &Known<'_>) -> Option<String> {
         let Some(found) = looked.group(known.uuid) else {
             let is_read = looked.devices.len() == known.devices.len() && looked.remarks.is_empty();
@@ -45,14 +45,14 @@ impl Volumes {
         (!is_ours).then(|| format!("its system ID is {now}: that machine has taken it over"))
     }
 
-    /// The same for a group that is in use.
+    /// Returns why this host must stop using an active VG, if it must.
     fn why_lost(&self, group: &Group) -> Option<String> {
         let devices: BTreeSet<&String> = group.pvs.values().map(|pv| &pv.name).collect();
         let looked = self.devices.look(devices.iter().copied());
         self.judge(&looked, &Known { uuid: group.text.uuid, owner: owner_of(&group.text), devices })
     }
 
-    /// Nothing of it reaches the disks any more. While [`Volumes::changes`] is held.
+    /// Fences all volumes of a VG, so that no more I/O reaches its disks. The caller holds [`Volumes::changes`].
     fn lose(&self, group: &Group) {
         let rights = self.rights_of(group);
         let (settles, settled) = channel::<()>();
@@ -72,13 +72,13 @@ impl Volumes {
         }
     }
 
-    /// Ends the use of groups that another machine has taken over. Their volumes come back once the group does.
+    /// Stops using VGs that another host has taken over. Their volumes are reactivated if this host gets the VG back.
     pub(crate) fn watch_owners(&self) {
         let groups = lock(&self.groups).clone();
         let is_owned = |group: &&Group| !group.text.is_shared() && !owner_of(&group.text).is_empty();
         for group in groups.iter().filter(is_owned).filter(|group| self.why_lost(group).is_some()) {
             let _alone = self.changes.lock();
-            // It may have been a change of this node.
+            // Check again under the lock, because this node itself may have been changing the VG.
             let now = lock(&self.groups).iter().find(|now| now.text.uuid == group.text.uuid).cloned();
             let Some((group, why)) = now.and_then(|now| self.why_lost(&now).map(|why| (now, why))) else {
                 continue;
@@ -91,10 +91,11 @@ impl Volumes {
         }
     }
 
-    /// Takes all volumes of a group out of use without a write to its disks, where it is lost. Whether it was.
+    /// Deactivates all volumes of a VG without writing to its disks, if this host no longer owns the VG. Returns whether that was
+    /// the case.
     ///
     /// # Errors
-    /// Somebody uses one of them.
+    /// One of the volumes is in use.
     pub(crate) fn leave_lost(&self, group: &Group) -> Result<bool, Refused> {
         let Some(why) = self.why_lost(group) else { return Ok(false) };
         let all: Vec<Uuid> = group.wanted.keys().copied().collect();
@@ -105,10 +106,10 @@ impl Volumes {
         Ok(true)
     }
 
-    /// What brings volumes back that were in use, by the names that they have now.
+    /// Returns the requests that reactivate previously active volumes, under their current names.
     ///
     /// # Errors
-    /// The group is not this machine's any more.
+    /// This host no longer owns the VG.
     pub(crate) fn find_again(&self, kept: &KeptGroup) -> Result<Vec<Again>, Refused> {
         let devices: BTreeSet<&String> = kept.devices.values().collect();
         let looked = self.devices.look(devices.iter().copied());
@@ -119,7 +120,7 @@ impl Volumes {
         let found = looked.group(uuid).map(|found| &found.group);
         let again = |volume: &KeptVolume| {
             let wish = kept.activate(volume);
-            // Whoever waits for a disk is told so.
+            // If the VG's disks are not there yet, the activation reports that.
             let Some(group) = found else { return Ok(wish) };
             let lv = group.lvs.iter().find(|lv| lv.uuid.to_string() == volume.uuid);
             let gone =

@@ -1,4 +1,5 @@
-//! What volumes have beside their tables: images that are kept the same, stores of snapshots, and what users see through these.
+//! The runtime objects of volumes besides their tables: mirrored image sets, snapshot stores, and the origin and snapshot devices
+//! on top of those stores.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -13,17 +14,17 @@ use crate::keepers::{Keepers, Kept, Merged};
 use crate::refused::Refused;
 use crate::spec::{RaidOf, StoreOf, View, What};
 
-/// Images that are kept the same: a part of an LV.
+/// A set of images that are kept in sync. It backs one segment of an LV.
 #[derive(Debug)]
 pub(crate) struct Images {
     pub lv: Uuid,
-    /// The part's first byte, and its length.
+    /// The segment's offset and length in bytes.
     pub place: (u64, u64),
     pub what: What,
-    /// Where extents move.
+    /// The source and destination devices of a move.
     pvs: Vec<Arc<dyn BlockDevice>>,
     pub copies: Copies,
-    /// The same, for tables.
+    /// `copies` as a block device, for use in tables.
     pub device: Arc<dyn BlockDevice>,
     kept: Mutex<Option<Arc<Kept>>>,
 }
@@ -37,7 +38,7 @@ impl Images {
         matches!(self.what, What::Moving(..))
     }
 
-    /// Begins to keep them, if nobody does.
+    /// Starts the resync worker, unless it is running.
     pub fn keep(&self, keepers: &Keepers) -> Result<(), Refused> {
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         if kept.is_none() {
@@ -46,7 +47,7 @@ impl Images {
         Ok(())
     }
 
-    /// Whether they are what is wanted there, on these devices.
+    /// Whether this image set implements the given segment on these devices, and so can be reused.
     pub fn is(&self, lv: Uuid, place: (u64, u64), what: &What, pvs: &[Arc<dyn BlockDevice>]) -> bool {
         let is_same = |(one, other): (&Arc<_>, &Arc<_>)| clvm_map::is_same(one, other);
         (self.lv, self.place) == (lv, place)
@@ -66,7 +67,7 @@ impl Images {
         Arc::new(Images { lv, place, what, pvs, copies, device, kept: Mutex::default() })
     }
 
-    /// Extents that go from the first place to the second one.
+    /// Creates the image set for extents that move from the first of `ends` to the second.
     pub fn moving(lv: Uuid, place: (u64, u64), what: &What, ends: [At; 2]) -> Result<Arc<Images>, Refused> {
         let What::Moving(region_bytes, _) = what else { return Err(Refused::new("no extents move there")) };
         let pvs = ends.iter().map(|at| Arc::clone(&at.device)).collect();
@@ -81,7 +82,7 @@ impl Images {
         Ok(Images::new(lv, place, what.clone(), pvs, copies))
     }
 
-    /// A raid1 of these volumes; `said` are their metadata.
+    /// Creates the image set of a raid1. `said` holds the contents of the images' metadata volumes.
     pub fn raid(
         lv: Uuid,
         place: (u64, u64),
@@ -95,7 +96,7 @@ impl Images {
     }
 }
 
-/// What a raid's metadata volume says, by the table that it has or is about to have.
+/// Reads a raid's metadata volume through its current or pending table.
 pub(crate) fn read_log(table: &Table) -> Result<Vec<u8>, Refused> {
     let failed =
         |e: &dyn std::fmt::Display| Refused::new(format!("the metadata of an image cannot be read: {e}"));
@@ -109,7 +110,7 @@ pub(crate) fn read_log(table: &Table) -> Result<Vec<u8>, Refused> {
     Ok(said)
 }
 
-/// Opens the store of a snapshot on `device`, whose table is or will be that one.
+/// Opens the snapshot store on `device`. `table` is the device's current or pending table.
 pub(crate) fn open_store(
     device: Arc<dyn BlockDevice>,
     table: &Table,
@@ -126,23 +127,23 @@ pub(crate) fn open_store(
     Store::open(device, origin_bytes, of.chunk_sectors, &mut io).map_err(|e| failed(&e))
 }
 
-/// What users see of an LV that is no plain one.
+/// The user-visible device of a snapshot or an origin.
 #[derive(Clone, Debug)]
 pub(crate) struct Seen {
     pub lv: Uuid,
     pub view: View,
-    /// What it was made of.
+    /// The underlying origin device.
     pub on: Arc<dyn BlockDevice>,
     pub stores: Vec<Arc<Store>>,
     pub device: Arc<dyn BlockDevice>,
-    /// Of an origin that a snapshot goes back to.
+    /// The merge in progress, if a snapshot is being merged into this origin.
     pub merge: Option<Arc<Merge>>,
 }
 
-/// A snapshot that goes back to its origin.
+/// The merge of a snapshot into its origin.
 #[derive(Debug)]
 pub(crate) struct Merge {
-    /// Its store.
+    /// The UUID of the snapshot's store.
     pub lv: Uuid,
     pub merging: Arc<Merging>,
     work: Mutex<Option<Merged>>,
@@ -153,7 +154,7 @@ impl Merge {
         Arc::new(Merge { lv, merging, work: Mutex::default() })
     }
 
-    /// Begins, if nobody has: gives how it went, once it is over.
+    /// Starts the merge unless it is running. Returns its result once it has finished.
     pub fn go_on(&self, keepers: &Keepers) -> Result<Option<Result<(), IoError>>, Refused> {
         let mut work = self.work.lock().unwrap_or_else(PoisonError::into_inner);
         let merged = match &*work {
@@ -162,13 +163,13 @@ impl Merge {
         };
         let told = merged.told();
         if matches!(told, Some(Err(_))) {
-            // The next call begins anew.
+            // The next call restarts the merge.
             *work = None;
         }
         Ok(told)
     }
 
-    /// Whether all is on the origin.
+    /// Whether the merge has finished successfully.
     pub fn is_over(&self) -> bool {
         let work = self.work.lock().unwrap_or_else(PoisonError::into_inner);
         work.as_ref().is_some_and(|merged| merged.told() == Some(Ok(())))
@@ -176,7 +177,7 @@ impl Merge {
 }
 
 impl Seen {
-    /// Whether it is what is wanted.
+    /// Whether this device matches the given configuration, and so can be reused.
     pub fn is(&self, lv: Uuid, view: &View, on: &Arc<dyn BlockDevice>, stores: &[Arc<Store>]) -> bool {
         self.lv == lv
             && self.view == *view

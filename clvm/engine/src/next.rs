@@ -1,4 +1,4 @@
-//! The next state of a group in use: new tables for its volumes, made of what there is already as far as that stays the same.
+//! Builds the next state of an active VG: new tables for its volumes. Existing objects are reused if they do not change.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -17,14 +17,14 @@ use crate::pools::{InUse, PoolOf};
 use crate::refused::Refused;
 use crate::spec::{Leg, RaidOf, Spec, Spot, StoreOf, View, What};
 
-/// See the module.
+/// The next state of an active VG, under construction.
 pub(crate) struct Next<'a> {
     old: &'a Parts,
     pvs: &'a BTreeMap<Uuid, Pv>,
     pub parts: Parts,
-    /// Volumes that get another table, each behind those that it lies on.
+    /// The existing volumes that get a new table, in dependency order, lowest first.
     pub pending: Vec<(Arc<Volume>, Table)>,
-    /// Of all volumes with parts, by their LVs.
+    /// The next table of each LV's base volume, by LV UUID.
     tables: HashMap<Uuid, Table>,
 }
 
@@ -32,7 +32,7 @@ fn device(volume: &Arc<Volume>) -> Arc<dyn BlockDevice> {
     Arc::clone(volume) as Arc<dyn BlockDevice>
 }
 
-/// Whether a part keeps images the same: by this, and not by what changes while it does.
+/// Returns the identity of a mirrored segment, without the sync state that changes at runtime. Returns `None` for other segments.
 pub(crate) fn as_kept(what: &What) -> Option<What> {
     match what {
         What::Moving(_, [Spot::Missing, _] | [_, Spot::Missing]) => None,
@@ -47,10 +47,11 @@ pub(crate) fn as_kept(what: &What) -> Option<What> {
 }
 
 impl<'a> Next<'a> {
-    /// Makes all that is new. Of volumes that are in use, nothing changes yet; who writes to those that get another table is suspended.
+    /// Creates all new objects, without changing the active volumes yet. The volumes that get a new table must already be
+    /// suspended.
     ///
     /// # Errors
-    /// An LV cannot be what it should be.
+    /// An LV cannot be set up as specified.
     pub fn make(specs: Vec<Spec>, old: &'a Parts, pvs: &'a BTreeMap<Uuid, Pv>) -> Result<Next<'a>, Refused> {
         let (parts, pending, tables) = (Parts::default(), Vec::new(), HashMap::new());
         let mut next = Next { old, pvs, parts, pending, tables };
@@ -77,7 +78,7 @@ impl<'a> Next<'a> {
         Table::with_sizes(parts, read_only, &sizes).map_err(|e| Refused::new(e.to_string()))
     }
 
-    /// A volume with that table: `known` is it, if there is one already.
+    /// Returns a volume with this table: `known` with a pending table change if it exists, or else a new volume.
     fn volume(&mut self, known: Option<&Arc<Volume>>, table: Table) -> Result<Arc<Volume>, Refused> {
         let Some(volume) = known else { return Ok(Volume::new(table)) };
         if !volume.table().is_same(&table) {
@@ -87,7 +88,7 @@ impl<'a> Next<'a> {
         Ok(Arc::clone(volume))
     }
 
-    /// The volume of an LV's parts.
+    /// Builds the base volume, which maps an LV's segments.
     fn base(&mut self, spec: &Spec) -> Result<(), Refused> {
         let mut parts = Vec::with_capacity(spec.parts.len());
         let mut start = 0;
@@ -105,7 +106,7 @@ impl<'a> Next<'a> {
             _ => None,
         };
         let base = self.volume(known, table)?;
-        // Of others, see below.
+        // For snapshots and origins, `view` sets the outer volume later.
         let outer = if is_plain {
             Arc::clone(&base)
         } else {
@@ -146,7 +147,7 @@ impl<'a> Next<'a> {
             }
             What::Moving(_, [from, to]) => match (self.at(*from)?, self.at(*to)?) {
                 (Some(from), Some(to)) => self.images(lv, place, what, Some([from, to]))?,
-                // Without its new place, all is where it was.
+                // If the destination is missing, the data is still at the source.
                 (from, _) => linear(from),
             },
             What::Raid(_) => self.images(lv, place, what, None)?,
@@ -158,7 +159,7 @@ impl<'a> Next<'a> {
         })
     }
 
-    /// Images that are kept the same, those that are there already if nothing changed.
+    /// Builds a mirrored image set, or reuses the existing one if it is unchanged.
     fn images(
         &mut self,
         lv: Uuid,
@@ -205,7 +206,7 @@ impl<'a> Next<'a> {
         Images::raid(lv, place, (kept, raid), images, &said)
     }
 
-    /// The pool of an LV, the one that is there if it is the same.
+    /// Opens the pool of an LV, or reuses the open one if it is unchanged.
     fn pool(&mut self, lv: Uuid, of: &PoolOf) -> Result<(), Refused> {
         let known = self.old.pools.iter().find(|pool| pool.lv == lv && pool.of == *of);
         let pool = match known {
@@ -242,7 +243,7 @@ impl<'a> Next<'a> {
         Ok(At { device, offset: 0 })
     }
 
-    /// The store of a snapshot of a volume with so many bytes.
+    /// Opens or reuses the snapshot store for an origin of `origin_bytes` bytes.
     fn store(&mut self, of: StoreOf, origin_bytes: u64) -> Result<Arc<Store>, Refused> {
         if let Some((_, store)) = self.parts.stores.iter().find(|(lv, _)| *lv == of.lv) {
             return Ok(Arc::clone(store));
@@ -252,7 +253,7 @@ impl<'a> Next<'a> {
         let table = self.tables.get(&of.lv).ok_or_else(missing)?;
         let store = match self.old.stores.iter().find(|(lv, _)| *lv == of.lv) {
             Some((_, store)) => {
-                // More may have come since the command looked.
+                // The store may have filled further since the command checked it.
                 let held = store.figures().used_bytes;
                 if held > table.size_bytes() && table.size_bytes() < node.base.table().size_bytes() {
                     let words = format!(
@@ -270,7 +271,7 @@ impl<'a> Next<'a> {
         Ok(store)
     }
 
-    /// What users see of an LV with snapshots, or of one of these.
+    /// Builds the user-visible device of an origin or a snapshot.
     fn view(&mut self, at: usize) -> Result<(), Refused> {
         let node = self.parts.nodes[at].clone();
         let (lv, view) = (node.spec.uuid, node.spec.view.clone());
@@ -298,7 +299,7 @@ impl<'a> Next<'a> {
             }
         };
         let bytes = match seen.view {
-            // It grows with its parts, which may be pending.
+            // An origin grows with its segments, whose table may still be pending.
             View::Origin(..) => node.spec.bytes(),
             _ => seen.device.geometry().size_bytes,
         };
@@ -312,7 +313,7 @@ impl<'a> Next<'a> {
     }
 }
 
-/// What users have, and the merge that goes on there.
+/// A user-visible device, and the merge in progress on it.
 type Shown = (Arc<dyn BlockDevice>, Option<Arc<Merge>>);
 
 fn see(view: &View, on: &Arc<dyn BlockDevice>, stores: &[Arc<Store>]) -> Result<Shown, Refused> {

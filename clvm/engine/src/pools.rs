@@ -1,4 +1,4 @@
-//! Thin pools, and what a group's text has them do.
+//! Active thin pools, and the processing of their messages in the VG metadata.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,12 +13,12 @@ use reactor::Blocking;
 
 use crate::refused::Refused;
 
-/// How long writes wait for space where the pool does not refuse them at once.
+/// How long writes wait for free space, unless the pool is set to fail them immediately.
 const NO_SPACE: Duration = Duration::from_secs(60);
-/// While others are at work.
+/// How long to sleep while another thread is working on the pool.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// A pool, by its text.
+/// A pool's configuration from the VG metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PoolOf {
     pub metadata: Uuid,
@@ -39,15 +39,15 @@ impl PoolOf {
     }
 }
 
-/// A pool that is in use.
+/// An active thin pool.
 #[derive(Debug)]
 pub(crate) struct InUse {
     pub lv: Uuid,
     pub of: PoolOf,
     pub pool: Arc<Pool>,
-    /// Its metadata and its data.
+    /// The metadata volume and the data volume.
     volumes: [Arc<Volume>; 2],
-    /// How often chunks may have lost their places.
+    /// A counter of the events that may have unmapped or shared chunks.
     losses: Arc<AtomicU64>,
 }
 
@@ -86,7 +86,7 @@ fn beside(volume: &Volume) -> Arc<Volume> {
 }
 
 impl InUse {
-    /// Opens a pool on these volumes; `now` are the same, with the tables that they are about to have.
+    /// Opens a pool on `volumes`. `now` holds the same volumes with their pending tables.
     pub fn open(
         lv: Uuid,
         of: PoolOf,
@@ -110,13 +110,13 @@ impl InUse {
         done.map_err(failed)
     }
 
-    /// A volume of the pool for users that outlive this process.
+    /// Wraps a thin volume so that its completed writes survive this process, for users that outlive it.
     pub fn anchored(&self, thin: Arc<dyn BlockDevice>) -> Arc<dyn BlockDevice> {
         let chunk_bytes = u64::from(self.of.options.chunk_sectors) * 512;
         Arc::new(Anchored::new(thin, chunk_bytes, Arc::clone(&self.losses)))
     }
 
-    /// What writes to new places do in a full pool.
+    /// Describes what happens to writes to unallocated chunks when the pool is full.
     pub fn when_full(&self) -> String {
         match self.of.options.no_space_after.as_secs() {
             0 => "writes to new places fail".to_owned(),
@@ -136,15 +136,15 @@ impl InUse {
         self.pool.commit(&mut |ask| ways.carry_out(ask)).map_err(failed)
     }
 
-    /// The volumes that it has.
+    /// Lists the pool's thin volumes.
     pub fn volumes(&self) -> Result<Vec<(u32, Details)>, Refused> {
         self.with_io(Pool::volumes)
     }
 
-    /// Has it do what the text says, unless it has.
+    /// Processes the pool's messages in the VG metadata, unless that has already been done.
     pub fn tell(&self, text: &VolumeGroup) -> Result<(), Refused> {
         let Some((lv, pool)) = of_text(text, self.lv) else { return Ok(()) };
-        // Who asks how full it is goes by the size that it has now.
+        // Pick up the current size, so that usage is reported against it.
         self.with_io(Pool::grow)?;
         let found = self.pool.figures().transaction_id;
         let wanted = pool.transaction_id;
@@ -193,7 +193,7 @@ impl InUse {
         told
     }
 
-    /// Whether it has done all that the text says.
+    /// Whether the pool has processed all of its messages in the VG metadata.
     pub fn is_told(&self, text: &VolumeGroup) -> bool {
         let transaction_id = self.pool.figures().transaction_id;
         of_text(text, self.lv)
@@ -208,7 +208,7 @@ fn thin<'t>(text: &'t VolumeGroup, name: &str) -> Option<&'t Thin> {
     }
 }
 
-/// A pool in a text.
+/// Looks up a pool in a VG's metadata.
 pub(crate) fn of_text(text: &VolumeGroup, lv: Uuid) -> Option<(&LogicalVolume, &ThinPool)> {
     let lv = text.lvs.iter().find(|other| other.uuid == lv)?;
     match &lv.segments.first()?.kind {
@@ -217,7 +217,7 @@ pub(crate) fn of_text(text: &VolumeGroup, lv: Uuid) -> Option<(&LogicalVolume, &
     }
 }
 
-/// Thin volumes of which a text wants a snapshot: nobody writes to them meanwhile.
+/// Returns the thin volumes that pending messages will snapshot. They must be suspended while that happens.
 pub(crate) fn origins(text: &VolumeGroup) -> Vec<Uuid> {
     let pools = text.lvs.iter().filter_map(|lv| of_text(text, lv.uuid));
     let created = pools.flat_map(|(_, pool)| &pool.messages).filter_map(|message| match message {

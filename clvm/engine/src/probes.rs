@@ -12,7 +12,7 @@ use health::{InFlight, Probe, Scope, Subject};
 use crate::devices::{Pv, address};
 use crate::group::Group;
 
-/// Longer than a change waits for another node to be fenced.
+/// The stall timeout of a change. It is longer than a change waits for another node to be fenced.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long a PV may take to return its label.
 const PV_TIMEOUT: Duration = Duration::from_secs(30);
@@ -23,12 +23,12 @@ fn change_probe(name: &str, remedy: &str) -> Probe {
     Probe::new(Subject { name, scope: Scope::Report, stall_timeout: CHANGE_TIMEOUT, remedy })
 }
 
-/// For the thread that commits pools, extends volumes and finishes moves.
+/// Creates the probe of the thread that commits pools, extends volumes and finishes moves.
 pub(crate) fn background() -> Probe {
     change_probe("the background thread of the logical volumes", "run `pvs` to find a disk that hangs")
 }
 
-/// For volumes whose I/O is suspended during a change on another node.
+/// Creates the probe of volumes whose I/O is suspended during a change on another node.
 pub(crate) fn held() -> Probe {
     change_probe(
         "a node that suspended logical volumes here for a change",
@@ -64,7 +64,7 @@ impl ChangeLock {
 /// Reads the label of each open PV periodically. Each read has its own thread, and a PV has at most one in flight.
 #[derive(Default)]
 pub(crate) struct PvWatch {
-    /// By PV and by the address of its open device.
+    /// The watched PVs, by UUID and by the address of the open device.
     watched: BTreeMap<(Uuid, usize), Watched>,
 }
 
@@ -75,7 +75,7 @@ struct Watched {
 }
 
 impl PvWatch {
-    /// Follows the PVs of these groups, and starts the checks that are due.
+    /// Tracks the PVs of these VGs, and starts the checks that are due.
     pub fn update(&mut self, groups: &[Group], now: Instant) {
         let mut before = std::mem::take(&mut self.watched);
         for group in groups {

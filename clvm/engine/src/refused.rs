@@ -1,29 +1,29 @@
-//! Why something is not done, in words that say what would be right.
+//! The engine's error type. Its message says what failed and what to do.
 
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::Looked;
 use clvm_store::look::Duplicate;
 use clvm_volume::Refusal;
 
-/// See the module.
+/// The reason why a request was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{words}")]
 pub struct Refused {
-    /// Somebody uses it.
+    /// The object is in use.
     pub is_busy: bool,
-    /// The other nodes are needed, and cannot be asked: nothing was done.
+    /// The request needs the other nodes, which cannot be reached yet. Nothing was done.
     pub is_early: bool,
-    /// What, where, and what would be right.
+    /// The message: what failed, where, and what to do.
     pub words: String,
 }
 
 impl Refused {
-    /// With these words.
+    /// Creates a refusal with this message.
     pub fn new(words: impl Into<String>) -> Refused {
         Refused { is_busy: false, is_early: false, words: words.into() }
     }
 
-    /// Somebody uses it.
+    /// Creates a refusal because the object is in use.
     pub fn busy(words: impl Into<String>) -> Refused {
         Refused { is_busy: true, is_early: false, words: words.into() }
     }

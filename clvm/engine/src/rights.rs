@@ -1,8 +1,10 @@
-//! Groups without locks on disks that other nodes of a cluster have, too: what is active on one node is refused to the others.
+//! Protects non-clustered VGs on disks that other cluster nodes can also access. A volume that is active on one node cannot be
+//! activated on another.
 //!
-//! One of them at a time writes such a group's text.
+//! Only one node at a time may write such a VG's metadata.
 //!
-//! A right is a name that all of these nodes make of the volume and its disk: copies of one disk have the same UUIDs.
+//! The protection uses cluster-wide reservations ("rights"). Every node derives a reservation's name from the volume and from its
+//! disk, because copies of a disk have the same UUIDs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,13 +23,13 @@ use crate::refused::Refused;
 use crate::together::{is_recast, moved};
 use crate::volumes::Volumes;
 
-/// How long another node may take to write a group's text.
+/// How long to wait for another node to finish writing a VG's metadata.
 const WRITTEN: Duration = Duration::from_secs(20);
 
-/// Names of rights, each with the volume that it is for.
+/// Reservation names, each with the volume that it protects.
 pub(crate) type Rights = BTreeMap<String, String>;
 
-/// Rights that a change needs; dropped, only those stay whose volumes are in use.
+/// The reservations that a change needs. On drop, only those of active volumes are kept.
 pub(crate) struct Reserved<'v>(&'v Volumes, Rights);
 
 impl Drop for Reserved<'_> {
@@ -36,7 +38,7 @@ impl Drop for Reserved<'_> {
     }
 }
 
-/// What only one node can use: a pool with its volumes, an origin with its snapshots, or the LV.
+/// Returns the LV that represents the unit of exclusive use: a thin volume's pool, a snapshot's origin, or else the LV itself.
 fn unit<'g>(text: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVolume {
     let pool = lv.segments.first().and_then(|segment| match &segment.kind {
         SegmentKind::Thin(thin) => Some(thin.pool.as_str()),
@@ -47,7 +49,7 @@ fn unit<'g>(text: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVolume {
 }
 
 impl Volumes {
-    /// The rights to LVs of a group whose PVs are the devices of these names.
+    /// Returns the reservations for LVs of a VG. `device` maps each PV to its device name.
     fn rights(&self, text: &VolumeGroup, lvs: &[Uuid], device: &dyn Fn(Uuid) -> Option<String>) -> Rights {
         let is_common = |pv: Uuid| device(pv).and_then(|name| self.devices.common_name(&name)).is_some();
         if text.is_shared() || !text.pvs.iter().any(|pv| is_common(pv.uuid)) {
@@ -66,16 +68,17 @@ impl Volumes {
         text.lvs.iter().filter(is_meant).filter_map(right).collect()
     }
 
-    /// Those that a group in use needs.
+    /// Returns the reservations that an active VG needs.
     pub(crate) fn rights_of(&self, group: &Group) -> Rights {
         let lvs: Vec<Uuid> = group.wanted.keys().copied().collect();
         self.rights(&group.text, &lvs, &|pv| Some(group.pvs.get(&pv)?.name.clone()))
     }
 
-    /// Takes the rights to volumes that come into use. Those of volumes that go out of it are given up in the end.
+    /// Takes the reservations of volumes that are being activated. Those of deactivated volumes are released when the result is
+    /// dropped.
     ///
     /// # Errors
-    /// Another node uses one of them.
+    /// Another node is using one of the volumes.
     pub(crate) fn reserve_new(&self, group: &Group, wish: &Wish) -> Result<[Reserved<'_>; 2], Refused> {
         let old = self.rights_of(group);
         let lvs: Vec<Uuid> = wish.wanted.keys().copied().collect();
@@ -84,10 +87,10 @@ impl Volumes {
         Ok([self.reserve(new)?, Reserved(self, old)])
     }
 
-    /// Takes the rights to all that a change of a group concerns.
+    /// Takes the reservations of all volumes that a VG change affects.
     ///
     /// # Errors
-    /// Another node uses some of it.
+    /// Another node is using one of the volumes.
     pub(crate) fn reserve_changed(
         &self,
         looked: &Looked,
@@ -104,11 +107,11 @@ impl Volumes {
         )
     }
 
-    /// Takes the right to write the text of a group, where other nodes could at the same time. Both would begin with one seqno, and the change
-    /// of one of them would be lost.
+    /// Takes the reservation for writing a VG's metadata, if other nodes could write it concurrently. Otherwise two nodes could
+    /// start from the same seqno, and one change would be lost.
     ///
     /// # Errors
-    /// Another node has it for long, or nobody can be asked.
+    /// Another node holds the reservation for too long, or the cluster cannot be reached.
     pub(crate) fn reserve_text(&self, looked: &Looked, uuid: Uuid) -> Result<Option<Reserved<'_>>, Refused> {
         let is_common =
             || looked.devices.iter().any(|device| self.devices.common_name(device.name()).is_some());
@@ -120,10 +123,10 @@ impl Volumes {
         Ok(Some(Reserved(self, Rights::from([(name, group.name.clone())]))))
     }
 
-    /// Takes rights.
+    /// Takes reservations.
     ///
     /// # Errors
-    /// Another node has one of them: none stays that was not there before.
+    /// Another node holds one of them. Any that this call acquired are released.
     pub(crate) fn reserve(&self, rights: Rights) -> Result<Reserved<'_>, Refused> {
         let reserved = Reserved(self, rights);
         for (name, volume) in &reserved.1 {
@@ -133,7 +136,7 @@ impl Volumes {
         Ok(reserved)
     }
 
-    /// Gives up those of them whose volumes are not in use.
+    /// Releases those of the reservations that no active volume needs.
     pub(crate) fn settle(&self, rights: &Rights) {
         if rights.is_empty() {
             return;
@@ -147,7 +150,8 @@ impl Volumes {
         }
     }
 
-    /// A node that came to its cluster, or back to it, takes the rights to what it has in use. That may wait for others.
+    /// Takes the reservations of all active volumes, for a node that has joined or rejoined its cluster. This may wait for other
+    /// nodes.
     pub(crate) fn renew(self: &Arc<Self>, is_renewing: &Arc<AtomicBool>) {
         let groups = lock(&self.groups).clone();
         let rights: Rights = groups.iter().flat_map(|group| self.rights_of(group)).collect();

@@ -1,4 +1,4 @@
-//! What LVs are made of, by UUIDs: names may change while they are in use.
+//! Specifies how LVs are composed. It refers to them by UUID, because an active LV can be renamed.
 
 use clvm_metadata::vg::{Flags, Raid, Snapshot};
 use clvm_metadata::{LogicalVolume, SECTOR_BYTES, Uuid, VolumeGroup};
@@ -8,26 +8,26 @@ use clvm_volume::mapping::{self, On, Target};
 use crate::pools::PoolOf;
 use crate::refused::Refused;
 
-/// Where bytes begin.
+/// The start of an area: a PV or LV, and a byte offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Spot {
     Pv(Uuid, u64),
     Lv(Uuid, u64),
-    /// On a PV that is not there.
+    /// The area is on a missing PV.
     Missing,
 }
 
-/// How bytes are made.
+/// The mapping of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum What {
     Linear(Spot),
     Striped(u64, Vec<Spot>),
-    /// Extents that go from the first place to the second one.
+    /// Extents that are moving from the first location to the second.
     Moving(u64, [Spot; 2]),
     Raid(RaidOf),
-    /// Nothing to read; others lie on it.
+    /// A thin pool. It cannot be read itself, but thin volumes are stacked on it.
     Pool(PoolOf),
-    /// A volume of that pool, by its number there.
+    /// A thin volume: its pool, and its device ID in the pool.
     Thin(Uuid, u32),
     Error,
     Zero,
@@ -38,7 +38,7 @@ pub(crate) enum What {
 pub(crate) struct RaidOf {
     pub region_bytes: u64,
     pub is_synced: bool,
-    /// None: it is missing.
+    /// The images. `None` is a missing image.
     pub legs: Vec<Option<Leg>>,
 }
 
@@ -46,33 +46,33 @@ pub(crate) struct RaidOf {
 pub(crate) struct Leg {
     pub data: Uuid,
     pub metadata: Uuid,
-    /// Its data are to be made anew.
+    /// The image must be rebuilt.
     pub is_new: bool,
 }
 
-/// A volume with the differences of a snapshot.
+/// A snapshot's COW store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StoreOf {
     pub lv: Uuid,
     pub chunk_sectors: u32,
 }
 
-/// What users see beside the parts.
+/// How an LV's segments are presented to users.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum View {
     Plain,
-    /// The stores of its snapshots, and the one that goes back to it.
+    /// An origin, with the stores of its snapshots and the store of a merging snapshot.
     Origin(Vec<StoreOf>, Option<StoreOf>),
-    /// The parts are the store of a snapshot of that LV.
+    /// A snapshot of that LV. The segments hold its store.
     Snapshot(Uuid, StoreOf),
 }
 
-/// An LV that is to be in use.
+/// The specification of an LV that must be active.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Spec {
     pub uuid: Uuid,
     pub name: String,
-    /// With their lengths.
+    /// The segments, each with its length in bytes.
     pub parts: Vec<(u64, What)>,
     pub view: View,
     pub read_only: bool,
@@ -84,18 +84,19 @@ impl Spec {
     }
 }
 
-/// Sizes come from disks. What has more bytes than there are numbers for fits nowhere, and is refused there.
+/// Converts sectors to bytes, saturating because sizes come from disk. A saturated size fits on no device, so it is refused
+/// later.
 pub(crate) fn bytes_of(sectors: u64) -> u64 {
     sectors.saturating_mul(SECTOR_BYTES)
 }
 
-/// PVs that are there.
+/// Tells whether a PV is present.
 pub(crate) type There<'a> = dyn Fn(Uuid) -> bool + 'a;
 
-/// The LVs that these are, with all that they need: each behind those that it lies on.
+/// Returns the specifications of the `wanted` LVs and all their dependencies, in dependency order, lowest first.
 ///
 /// # Errors
-/// One of them cannot be used here.
+/// One of the LVs cannot be activated here.
 pub(crate) fn specs(group: &VolumeGroup, wanted: &[Uuid], there: &There<'_>) -> Result<Vec<Spec>, Refused> {
     let mut all = Vec::new();
     for uuid in wanted {
@@ -174,7 +175,7 @@ fn add(
     others.iter().try_for_each(|lv| add(group, lv, there, all))
 }
 
-/// What users see of an LV, and the LVs that this needs.
+/// Returns how an LV is presented to users, and the other LVs that this requires.
 fn view<'g>(group: &'g VolumeGroup, role: &mapping::Role) -> Result<(View, Vec<&'g LogicalVolume>), Refused> {
     let named = |name: &str| {
         group.lv(name).ok_or_else(|| Refused::from(Refusal::NoLv(name.to_owned(), group.name.clone())))
@@ -218,22 +219,23 @@ fn raid_of(
         Ok(is_there.then_some(Leg { data: data.uuid, metadata: metadata.uuid, is_new }))
     };
     Ok(RaidOf {
-        // lvm2's own, where nothing is said.
+        // The default region size is lvm2's.
         region_bytes: bytes_of(u64::from(raid.region_size.unwrap_or(4096))),
         is_synced: lv.flags.has(&Flags::NOTSYNCED),
         legs: raid.legs.iter().map(leg).collect::<Result<_, Refused>>()?,
     })
 }
 
-/// A PV that an LV needs, and that is not there.
+/// Returns a missing PV that an LV needs, if there is one.
 fn missing(group: &VolumeGroup, name: &str, there: &There<'_>) -> Option<Uuid> {
     mapping::pvs(group, name).into_iter().find(|uuid| !there(*uuid))
 }
 
-/// Whether an LV may be used with the PVs that are there. `partial`: whatever is missing reads as an error; `degraded`: a raid may lack images.
+/// Checks that an LV may be activated with the PVs that are present. With `partial`, reads of missing parts fail instead. With
+/// `degraded`, a raid may lack images.
 ///
 /// # Errors
-/// Too much is missing.
+/// Too many PVs are missing.
 pub(crate) fn check(
     group: &VolumeGroup,
     name: &str,

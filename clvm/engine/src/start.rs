@@ -1,5 +1,5 @@
-//! Clustered groups after the start of a machine. With `global/locking_type = 3` their volumes become active by themselves, as clvmd has it: as
-//! soon as the node may act and has the disks, and once.
+//! Activates clustered VGs after a boot. With `global/locking_type = 3`, their volumes are activated automatically, as with
+//! clvmd. This happens once, as soon as the node is a quorate member and has the disks.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -20,12 +20,12 @@ use crate::refused::Refused;
 use crate::together::here;
 use crate::volumes::Volumes;
 
-/// It is gone after a start of the machine, and there after one of the daemon.
+/// The state file. It survives a daemon restart, but not a reboot.
 const FILE: &str = "/run/plinth/volumes-started.json";
-/// What did not work is tried again.
+/// The retry interval after a failure.
 const AGAIN: Duration = Duration::from_secs(5);
 
-/// UUIDs of clustered groups of which it is decided what is active here.
+/// The UUIDs of the clustered VGs whose activation on this node has been decided.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Started {
     groups: BTreeSet<String>,
@@ -45,17 +45,17 @@ impl Started {
     }
 }
 
-/// What is remembered from look to look.
+/// The state of boot activation between polls.
 #[derive(Debug, Default)]
 pub struct Start {
-    /// The node's devices at the last one.
+    /// The node's devices at the last poll.
     devices: Option<Vec<String>>,
-    /// When that was, if something is left to do, and why.
+    /// The time and reason of the last failure, if work remains.
     failed: Option<(Instant, String)>,
 }
 
 impl Volumes {
-    /// Somebody has said what is active of a group.
+    /// Records that a VG's activation has been decided, so that boot activation skips it.
     pub(crate) fn note_started(&self, text: &VolumeGroup) {
         let mut started = lock(&self.started);
         if text.flags.has(&Flags::CLUSTERED)
@@ -71,7 +71,7 @@ impl Volumes {
         lock(&self.started).groups.contains(&uuid) || lock(&self.awaited).iter().any(|kept| kept.uuid == uuid)
     }
 
-    /// See the module; to be called now and then while the node may act. Whether it has looked at the disks.
+    /// Runs boot activation. Call this periodically while the node is a quorate member. Returns whether the disks were scanned.
     pub fn start_groups(&self, start: &mut Start) -> bool {
         let usable = self.devices().into_iter().filter(|device| device.passed_over.is_none());
         let devices = Some(usable.map(|device| device.name).collect());
@@ -113,7 +113,7 @@ impl Volumes {
         let _locked = self.others_of(seen)?.map(|others| others.lock(seen)).transpose()?;
         let looked = self.devices.look(wish.devices.values());
         let Some(text) = looked.group(seen.uuid).map(|found| &found.group) else { return Ok(()) };
-        // A command may have had the lock before.
+        // A command may have changed the VG while this thread waited for the lock.
         if self.is_started(text.uuid) || text.flags.has(&Flags::EXPORTED) {
             return Ok(());
         }
@@ -134,7 +134,8 @@ impl Volumes {
             self.note_started(text);
             return Ok(());
         }
-        // What another node has for itself stays there. What lacks a disk is waited for, as after a start of the daemon.
+        // Skip volumes that are exclusively active on another node. Retry those that lack a disk later, as after a daemon
+        // restart.
         let mut waits = KeptGroup::new(text, wish.devices.clone());
         for lv in volumes.iter().filter_map(|name| text.lv(name)) {
             match activate(std::slice::from_ref(&lv.name)) {

@@ -1,7 +1,8 @@
-//! Groups that other nodes of a cluster use, too.
+//! Clustered VGs, which other nodes use too.
 //!
-//! A change here has the others hold the volumes whose extents it moves, is written, and is taken over by all before it is answered
-//! ([`Others`]). A change there does the same with the volumes of this node ([`Volumes::hold`], [`Volumes::reload`]).
+//! A change on this node first makes the other nodes suspend the volumes whose extents it moves. The metadata is then written,
+//! and all nodes load it before the request completes ([`Others`]). A change on another node does the same to this node's volumes
+//! ([`Volumes::hold`], [`Volumes::reload`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,86 +27,88 @@ use crate::kept::KeptGroup;
 use crate::refused::Refused;
 use crate::volumes::Volumes;
 
-/// How long requests to volumes that are given up may take before that is told.
+/// How long I/O to fenced volumes may take to drain before an error is logged.
 pub(crate) const SILENT: Duration = Duration::from_secs(10);
 
-/// How long a request waits for a node of a quorate cluster to be let in among the others.
+/// How long a request waits for this node to join the other nodes of a quorate cluster.
 const MEET: Duration = Duration::from_secs(20);
 const NO_CLUSTER: &str = "this node is in no cluster; `cman_tool join` brings it in";
 
-/// The other nodes.
+/// The engine's interface to the other nodes.
 pub trait Others: Send + Sync {
-    /// Has requests for these volumes of a group wait there until [`Others::reload`].
+    /// Suspends I/O to these volumes of a VG on the other nodes until [`Others::reload`] is called.
     ///
     /// # Errors
-    /// Somebody cannot, or this node may not act.
+    /// A node cannot suspend them, or this node has no quorum or is being fenced.
     fn suspend(&self, group: Uuid, volumes: Vec<Uuid>) -> Result<(), Refused>;
-    /// Has them take what the disks say. Who could not, in words.
+    /// Makes the other nodes load the on-disk metadata. Returns a message for each node that failed.
     fn reload(&self, group: Uuid) -> Vec<String>;
-    /// Has them activate volumes of a group, by name. Who could not, in words.
+    /// Makes the other nodes activate the named volumes of a VG. Returns a message for each node that failed.
     fn activate(&self, group: &str, volumes: &[String]) -> Vec<String>;
-    /// Has them take volumes away, or all of the group's. Who could not, in words.
+    /// Makes the other nodes deactivate the named volumes, or all volumes of the VG. Returns a message for each node that failed.
     fn deactivate(&self, group: &str, volumes: &[String]) -> Vec<String>;
-    /// Has them do a step of a volume's backup or restore. Who could not, in words.
+    /// Makes the other nodes run a step of a volume's backup or restore. Returns a message for each node that failed.
     fn step(&self, volume: Uuid, step: Step) -> Vec<String>;
-    /// The number of this node, and those of all members.
+    /// Returns this node's ID and the IDs of all members.
     fn nodes(&self) -> (u32, Vec<u32>);
-    /// Takes the right to use a volume, for this node alone or beside others. One that is there already becomes the other kind. What it was
-    /// before: whether for this node alone; none: there was none.
+    /// Takes a volume's activation lock in exclusive or shared mode, or converts the lock if it is already held. Returns whether
+    /// it was exclusive before, or `None` if it was not held.
     ///
     /// # Errors
-    /// Others use it: who. The right is as it was.
+    /// Other nodes are using the volume, and the message names them. The lock is unchanged.
     fn claim(
         &self,
         group: &VolumeGroup,
         volume: &LogicalVolume,
         is_exclusive: bool,
     ) -> Result<Option<bool>, Refused>;
-    /// Gives it up.
+    /// Releases a volume's activation lock.
     fn release(&self, group: Uuid, volume: Uuid);
-    /// Takes the group's lock for a change of this daemon's own; it ends with what is given.
+    /// Takes the VG lock for a change that the daemon itself makes. Dropping the result releases it.
     ///
     /// # Errors
-    /// A command has it.
+    /// A command holds the lock.
     fn lock(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, Refused>;
-    /// Keeps the other nodes from changing the group until this change is over, also where the command ends that has the group's lock.
+    /// Prevents other nodes from changing the VG until this change has finished, even if the command that holds the VG lock
+    /// exits.
     ///
     /// # Errors
-    /// Another node is at it for long.
+    /// Another node's change takes too long.
     fn alone(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, Refused>;
 }
 
-/// Volumes that wait for a change of another node.
+/// The volumes that are suspended for a change on another node.
 #[derive(Default)]
 pub(crate) struct Held {
-    /// Up to this place in the cluster's order, whoever wanted volumes to wait was heard.
+    /// All suspend requests up to this position in the cluster's message order have been processed.
     heard: u64,
-    /// Later changes that are over, by their groups.
+    /// The positions of later changes that have already finished, by VG.
     over: BTreeMap<Uuid, u64>,
-    /// By their groups, with the place of who wanted it.
+    /// The suspended volumes by VG, with the position of the suspend request.
     volumes: BTreeMap<Uuid, (u64, Suspended, health::InFlight)>,
 }
 
-/// Rights to use LVs as they were: whether for this node alone; none: there was none.
+/// The previous state of activation locks: whether each was exclusive, or `None` if it was not held.
 pub(crate) type Rights = Vec<(Uuid, Option<bool>)>;
 
-/// What the others did for a change.
+/// The cluster-wide state that a change acquired and must release.
 #[derive(Default)]
 pub(crate) struct Asked {
-    /// Who they are; none: the group is this node's alone.
+    /// The other nodes, or `None` if the VG is not clustered.
     pub others: Option<Arc<dyn Others>>,
-    /// LVs that none of them may use any more, those that go or become smaller, and the group as it was.
+    /// The locks of LVs that can no longer be shared. `cut` has those of LVs that are removed or reduced, and `before` is the VG
+    /// before the change.
     alone: Rights,
     cut: Rights,
     before: Option<VolumeGroup>,
 }
 
-/// Whether several nodes may use a group.
+/// Whether several nodes may use a VG.
 pub fn is_clustered(group: &VolumeGroup) -> bool {
     group.is_shared()
 }
 
-/// Refuses a clustered group with a PV that only one node may have. `names` are those of its devices.
+/// Refuses a clustered VG with a PV that only one node may access. `names` holds the device names of its PVs.
 pub(crate) fn check_devices(group: &VolumeGroup, names: &BTreeMap<Uuid, String>) -> Result<(), Refused> {
     let mut names = group.pvs.iter().filter(|_| is_clustered(group)).filter_map(|pv| names.get(&pv.uuid));
     names.try_for_each(|name| remote::check_shared(name)).map_err(|why| {
@@ -113,7 +116,7 @@ pub(crate) fn check_devices(group: &VolumeGroup, names: &BTreeMap<Uuid, String>)
     })
 }
 
-/// Whether several nodes can use an LV at a time: what has a state of its own on the disks, only one can keep.
+/// Whether an LV can be active on several nodes concurrently. An LV with its own on-disk state can be active on only one.
 pub fn can_be_shared(group: &VolumeGroup, name: &str) -> bool {
     let is_plain = |lv: &LogicalVolume| {
         let mut lies_on_lvs = false;
@@ -124,7 +127,7 @@ pub fn can_be_shared(group: &VolumeGroup, name: &str) -> bool {
         && mapping::volume(group, name).is_ok_and(|volume| volume.role == Role::Plain)
 }
 
-/// LVs whose content is to be that of a snapshot from now on.
+/// Returns the origins into which a snapshot starts to merge with this change.
 pub(crate) fn gone_back(before: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
     let goes_back = |group: &VolumeGroup, lv: &LogicalVolume| {
         clvm_volume::snapshot::all(group).any(|snapshot| snapshot.is_merging && snapshot.origin == lv.name)
@@ -137,7 +140,8 @@ pub(crate) fn gone_back(before: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
     next.lvs.iter().filter(|lv| goes(lv) && !was(lv)).map(|lv| lv.uuid).collect()
 }
 
-/// Whether a group is to have other locks than those that the users of its volumes hold, or no users at all.
+/// Whether a change alters the VG's locks (their type or the VG's name) or its exported state. Its volumes' users would then hold
+/// the wrong locks, or must not exist.
 pub fn is_recast(before: &VolumeGroup, next: &VolumeGroup) -> bool {
     let has = |flags: &Flags| before.flags.has(flags) != next.flags.has(flags);
     has(&Flags::CLUSTERED)
@@ -146,7 +150,7 @@ pub fn is_recast(before: &VolumeGroup, next: &VolumeGroup) -> bool {
         || before.name != next.name
 }
 
-/// LVs with users that go, lose extents, or change under their users.
+/// Returns the visible LVs that a change removes, reduces, or gives different contents.
 fn cut(before: &VolumeGroup, next: Option<&VolumeGroup>) -> Vec<Uuid> {
     let next = next.filter(|next| !is_recast(before, next));
     let extents = |lv: &LogicalVolume| lv.segments.iter().map(|s| u64::from(s.extent_count)).sum::<u64>();
@@ -159,7 +163,7 @@ fn cut(before: &VolumeGroup, next: Option<&VolumeGroup>) -> Vec<Uuid> {
         .collect()
 }
 
-/// LVs whose extents are elsewhere in `next`, or not there any more, with all that lie on them.
+/// Returns the LVs whose extents are moved or removed in `next`, and all LVs stacked on them.
 pub fn moved(old: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
     let by_uuid = next.by_uuid();
     let is_same = |lv: &LogicalVolume| {
@@ -183,7 +187,7 @@ pub fn moved(old: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
     old.lvs.iter().filter(|lv| moved.contains(&lv.name.as_str())).map(|lv| lv.uuid).collect()
 }
 
-/// What activates volumes of a clustered group on this node, beside others.
+/// Returns a request template for activating volumes of a clustered VG on this node in shared mode.
 ///
 /// # Errors
 /// A PV is on two disks, and nothing shows which one is the original.
@@ -198,12 +202,12 @@ pub(crate) fn here(looked: &Looked, text: &VolumeGroup) -> Result<Activate, Refu
 }
 
 impl Volumes {
-    /// This node is in a cluster, or not any more.
+    /// Sets the interface to the other nodes when this node joins a cluster, and clears it when the node leaves.
     pub fn set_others(&self, others: Option<Arc<dyn Others>>) {
         *lock(&self.others) = others;
     }
 
-    /// The other nodes, as soon as they can be asked. None: this node is in no cluster.
+    /// Waits until the other nodes can be reached, and returns them. Returns `None` if this node is not in a cluster.
     fn meet(&self, patience: Duration) -> Result<Option<Arc<dyn Others>>, String> {
         let known = || lock(&self.others).clone();
         if let Some(others) = known() {
@@ -215,20 +219,20 @@ impl Volumes {
             .transpose()
     }
 
-    /// [`crate::api::MEET`]
+    /// Handles [`crate::api::MEET`].
     ///
     /// # Errors
-    /// The node is in a cluster, and its volumes are not: why.
+    /// The node is in a cluster, but its volume engine has not joined. The message says why.
     pub fn is_together(&self) -> Result<bool, Refused> {
         self.meet(MEET).map(|others| others.is_some()).map_err(Refused::new)
     }
 
-    /// Does what somebody asks for. Where that needs the other nodes a moment before this one is among them, it waits for that, and keeps
-    /// no other change waiting meanwhile.
+    /// Runs a request. If it needs the other nodes just before this node has joined them, waits and retries once. No other change
+    /// is blocked during the wait.
     pub(crate) fn once_met<T>(&self, request: impl Fn() -> Result<T, Refused>) -> Result<T, Refused> {
         match request() {
             Err(e) if e.is_early => {
-                // Where they do not come, the second refusal says why.
+                // If the node does not join, the second refusal says why.
                 drop(self.meet(MEET));
                 request()
             }
@@ -236,10 +240,10 @@ impl Volumes {
         }
     }
 
-    /// The others, where they may use a group.
+    /// Returns the other nodes if a VG is clustered.
     ///
     /// # Errors
-    /// It is clustered, and they cannot be asked at this moment.
+    /// The VG is clustered, and the other nodes cannot be reached now.
     pub(crate) fn others_of(&self, group: &VolumeGroup) -> Result<Option<Arc<dyn Others>>, Refused> {
         if !is_clustered(group) {
             return Ok(None);
@@ -251,7 +255,7 @@ impl Volumes {
         })
     }
 
-    /// Has the other nodes hold what a change moves.
+    /// Makes the other nodes suspend the volumes that a change moves.
     pub(crate) fn suspend_there(
         others: &dyn Others,
         old: &VolumeGroup,
@@ -262,11 +266,11 @@ impl Volumes {
         if moved.is_empty() { Ok(()) } else { others.suspend(old.uuid, moved) }
     }
 
-    /// Another node changes a group: requests for these of its volumes wait, or for all where none is named. `place` is that of its
-    /// word in the cluster's order.
+    /// Suspends volumes of a VG that another node is changing, or all of its volumes if none is named. `place` is the request's
+    /// position in the cluster's message order.
     ///
     /// # Errors
-    /// Requests that are under way do not end.
+    /// In-flight requests do not drain.
     pub fn hold(&self, group: Uuid, volumes: &[Uuid], place: u64) -> Result<(), Refused> {
         let Some(known) = lock(&self.groups).iter().find(|known| known.text.uuid == group).cloned() else {
             return Ok(());
@@ -280,24 +284,25 @@ impl Volumes {
             }
         }
         let mut held = lock(&self.held);
-        // The change may be over by now.
+        // The change may have finished in the meantime.
         if held.over.get(&group).is_none_or(|over| *over < place) {
             held.volumes.insert(group, (place, suspended, self.held_probe.begin()));
         }
         Ok(())
     }
 
-    /// All calls of [`Volumes::hold`] for earlier places have returned.
+    /// Records that all calls of [`Volumes::hold`] for earlier positions have returned.
     pub fn has_held(&self, place: u64) {
         let mut held = lock(&self.held);
         held.heard = held.heard.max(place);
         held.over.retain(|_, over| *over > place);
     }
 
-    /// Its volumes are what the disks say, and requests go on.
+    /// Reloads a VG's volumes from the on-disk metadata, and resumes their I/O.
     ///
     /// # Errors
-    /// The disks cannot be read: what was held stays so. Or requests go on, and a volume lacks a PV that it has got.
+    /// The disks cannot be read, in which case the volumes stay suspended. Or I/O has resumed, but a volume now uses a PV that is
+    /// missing on this node.
     pub fn reload(&self, group: Uuid, place: u64) -> Result<(), Refused> {
         {
             let mut held = lock(&self.held);
@@ -309,7 +314,7 @@ impl Volumes {
         let known = lock(&self.groups).iter().find(|known| known.text.uuid == group).cloned();
         let lacks = known.map(|known| self.take_over(known)).transpose()?.flatten();
         let mut held = lock(&self.held);
-        // The next change may have begun.
+        // Do not resume volumes that the next change has already suspended.
         let is_its = held.volumes.get(&group).is_some_and(|(began, ..)| *began < place);
         let volumes = if is_its { held.volumes.remove(&group) } else { None };
         drop(held);
@@ -317,14 +322,15 @@ impl Volumes {
         lacks.map_or(Ok(()), |words| Err(Refused::new(words)))
     }
 
-    /// Devices of the registry that may be PVs of a group, and where lvm.conf has others looked for. None of them is the disk of a
-    /// replicated device: also before that is up, what is written there does not reach its peer.
+    /// Returns the devices that may be PVs: those in the registry, and the paths that lvm.conf selects. The backing disks of
+    /// replicated devices are excluded even before those are up, because a write to such a disk would not reach the peer.
     fn candidates(&self) -> Result<[Vec<String>; 2], Refused> {
         let unknown =
             |why| Refused::new(format!("nobody knows which disks are those of replicated devices: {why}"));
         let promised = Below::new(self.around.promised().map_err(unknown)?);
         let registered = self.devices();
-        // Reading an attachment would make this daemon a user of its own device. A partition is reachable in no other way.
+        // Skip attachments, because reading one would make this daemon a user of its own device. Scan their partitions, which are
+        // reachable in no other way.
         let attached = Attached::new(self.around.attached());
         let is_scanned = |place: &Place| match attached.presents(place.identity) {
             Some(Presents::Whole(_)) => false,
@@ -344,27 +350,27 @@ impl Volumes {
         Ok(all)
     }
 
-    /// What all devices of this machine say.
+    /// Scans all devices of this host.
     pub(crate) fn look_at_all(&self) -> Result<Looked, Refused> {
         Ok(self.devices.look_with(self.candidates()?.iter().flatten(), &self.scan_rules()?))
     }
 
-    /// Which devices count as PVs when this daemon searches for them.
+    /// Returns the rules that decide which devices count as PVs in this daemon's scans.
     pub(crate) fn scan_rules(&self) -> Result<Rules, Refused> {
         let rules = Conf::read(&self.root, None, &[]).and_then(|conf| Rules::of(&conf, None));
         Ok(Rules { in_use: self.open_pvs(), ..rules.map_err(|e| Refused::new(e.to_string()))? })
     }
 
-    /// The rules for devices that a group's metadata names. Such a name may lead to a copy or to a member of an array by now.
+    /// Returns the rules for devices that a VG's metadata names. Such a name may refer to a copy or to an array member by now.
     pub(crate) fn known_device_rules(&self) -> Rules {
-        // Volumes in use must keep working while lvm.conf has an error.
+        // Active volumes must keep working while lvm.conf has an error.
         let rules =
             self.scan_rules().unwrap_or_else(|_| Rules { in_use: self.open_pvs(), ..Rules::default() });
         Rules { devices_file: None, ..rules }
     }
 
-    /// What the PVs of a group in use say, also those that nothing of it lies on here. It may have got some, and other machines have other
-    /// names for them: others are looked at only while one is not found.
+    /// Scans the PVs of an active VG, including those that no active volume uses. Other devices are scanned only while a PV is
+    /// still missing: the VG may have gained PVs, and other hosts use different device names.
     pub(crate) fn look_at(&self, known: &Group) -> Looked {
         let is_whole = |looked: &Looked| {
             let mut pvs = looked.group(known.text.uuid).into_iter().flat_map(|found| &found.group.pvs);
@@ -387,13 +393,14 @@ impl Volumes {
         looked
     }
 
-    /// Takes what the disks say, where somebody has changed the group past this daemon, or a PV has come or gone. Whether `seen` is out of date.
+    /// Reloads a VG if it was changed without this daemon, or if a PV has appeared or disappeared. Returns whether `seen` is out
+    /// of date.
     pub(crate) fn catch_up(&self, seen: &Group) -> bool {
         let _alone = self.changes.lock();
         let known = lock(&self.groups).iter().find(|known| known.text.uuid == seen.text.uuid).cloned();
         let Some(known) = known.filter(|known| known.text.seqno == seen.text.seqno) else { return true };
         let looked = self.look_at(&known);
-        // That another machine has taken it over is seen by its old system ID.
+        // Do not load a changed system ID: a takeover by another host is detected by comparison with the old one.
         let is_other = |found: &VolumeGroup| {
             let is_missing = |pv: &Pv| pv.flags.has(&Flags::MISSING);
             found.system_id == known.text.system_id
@@ -412,12 +419,12 @@ impl Volumes {
             .is_ok()
     }
 
-    /// Has a group be what the disks say. In words: a volume of it lies on a PV now that this node has not.
+    /// Switches a VG to its on-disk metadata. Returns a warning if a volume now uses a PV that is missing on this node.
     fn take_over(&self, known: Group) -> Result<Option<String>, Refused> {
         let looked = self.look_at(&known);
         let Some(text) = looked.group(known.text.uuid).map(|found| found.group.clone()) else {
             if !known.pvs.is_empty() && known.pvs.keys().all(|pv| looked.place(*pv).is_some()) {
-                // It was removed.
+                // The VG was removed.
                 let wish = Wish { text: known.text.clone(), pvs: known.pvs.clone(), wanted: BTreeMap::new() };
                 return self.turn(Some(known), wish, || Ok(None));
             }
@@ -441,10 +448,11 @@ impl Volumes {
         self.turn(Some(known), Wish { text, pvs, wanted }, || Ok(lacks))
     }
 
-    /// [`crate::api::ACTIVATE`], in the cluster too where the group is clustered: on all nodes, unless one alone is meant, or could use them.
+    /// Handles [`crate::api::ACTIVATE`]. Volumes of a clustered VG are activated on all nodes, unless the request is for this
+    /// node only or they cannot be shared.
     ///
     /// # Errors
-    /// An LV cannot be used here, or not on another node.
+    /// An LV cannot be activated on this node or on another.
     pub fn activate_together(&self, wish: &Activate) -> Result<(), Refused> {
         self.once_met(|| self.activate(wish))?;
         let Some(text) = self.text(&wish.group) else { return Ok(()) };
@@ -465,10 +473,11 @@ impl Volumes {
         others.activate(&text.name, &shared).first().map_or(Ok(()), |why| Err(Refused::new(why.clone())))
     }
 
-    /// [`crate::api::DEACTIVATE`], on all nodes where the group is clustered and this one alone is not meant.
+    /// Handles [`crate::api::DEACTIVATE`]. Volumes of a clustered VG are deactivated on all nodes, unless the request is for this
+    /// node only.
     ///
     /// # Errors
-    /// Somebody uses one of them, or the other nodes cannot be asked.
+    /// One of the volumes is in use, or the other nodes cannot be reached.
     pub fn deactivate_together(&self, wish: &Deactivate) -> Result<Vec<String>, Refused> {
         let is_shared = self.text(&wish.group).is_none_or(|text| is_clustered(&text));
         let left = self.deactivate(wish)?;
@@ -482,16 +491,17 @@ impl Volumes {
         troubles.first().map_or(Ok(left), |why| Err(Refused::busy(why.clone())))
     }
 
-    /// The text of a group that is in use here.
+    /// Returns the metadata of a VG that is active on this node.
     fn text(&self, group: &str) -> Option<VolumeGroup> {
         lock(&self.groups).iter().find(|known| known.text.name == group).map(|known| known.text.clone())
     }
 
-    /// Another node wants volumes of a clustered group active on all. A node that does not see the group is not meant: a replicated device is
-    /// two nodes', and others may be in their cluster, with groups of their own by the same name. Nor is one whose lvm.conf leaves them out.
+    /// Handles another node's request to activate volumes of a clustered VG on all nodes. A node that does not see the VG ignores
+    /// the request: only two nodes have a replicated device, and other members may have their own VGs with the same name. Volumes
+    /// that lvm.conf excludes are skipped too.
     ///
     /// # Errors
-    /// An LV cannot be used here.
+    /// An LV cannot be activated on this node.
     pub fn activate_too(&self, group: &str, volumes: &[String]) -> Result<(), Refused> {
         let looked = self.look_at_all()?;
         let Some(text) = looked.named(group).map(|found| &found.group).find(|text| is_clustered(text)) else {
@@ -507,10 +517,10 @@ impl Volumes {
         self.activate(&Activate { volumes, ..here(&looked, text)? })
     }
 
-    /// Another node wants them active nowhere.
+    /// Handles another node's request to deactivate volumes on all nodes.
     ///
     /// # Errors
-    /// Somebody uses one of them.
+    /// One of the volumes is in use.
     pub fn deactivate_too(&self, group: &str, volumes: &[String]) -> Result<(), Refused> {
         if self.text(group).is_some_and(|text| !is_clustered(&text)) {
             return Ok(());
@@ -519,7 +529,7 @@ impl Volumes {
         self.deactivate(&Deactivate { group, volumes, is_local: true, is_lost: false }).map(drop)
     }
 
-    /// Takes the right to use LVs of a group; gives what it was. None of them is taken where one is refused.
+    /// Takes the activation locks of LVs, and returns their previous state. If one is refused, none is taken.
     pub(crate) fn claim(
         &self,
         text: &VolumeGroup,
@@ -541,7 +551,7 @@ impl Volumes {
         Ok(before)
     }
 
-    /// Makes the rights to use LVs what they were.
+    /// Restores activation locks to their previous state.
     pub(crate) fn give_back(&self, text: &VolumeGroup, before: &Rights) {
         let Some(others) = lock(&self.others).clone().filter(|_| is_clustered(text)) else { return };
         for (uuid, was) in before {
@@ -557,7 +567,8 @@ impl Volumes {
         }
     }
 
-    /// Nobody else may be at an LV that is removed or reduced, or that only one node can use from now on: a snapshot of it does that, say.
+    /// Takes exclusive locks on the LVs that a change removes or reduces, and on those that can no longer be shared afterwards,
+    /// for example because they get a snapshot.
     pub(crate) fn claim_alone(
         &self,
         before: &VolumeGroup,
@@ -573,7 +584,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// A change was made, or not. Who could not follow, in words.
+    /// Finishes a change, whether or not it was committed: restores the locks and makes the other nodes reload. Returns a message
+    /// for each node that failed.
     pub(crate) fn tell_others(&self, group: Uuid, asked: &Asked, is_made: bool) -> Vec<String> {
         let Some(others) = &asked.others else { return Vec::new() };
         let used: Vec<Uuid> = lock(&self.groups)
@@ -594,14 +606,15 @@ impl Volumes {
         others.reload(group)
     }
 
-    /// This node does not use them any more.
+    /// Releases the activation locks of deactivated LVs.
     pub(crate) fn release(&self, text: &VolumeGroup, lvs: &[Uuid]) {
         let Some(others) = lock(&self.others).clone().filter(|_| is_clustered(text)) else { return };
         lvs.iter().for_each(|lv| others.release(text.uuid, *lv));
     }
 
-    /// Others may use the volumes of clustered groups without this node: whoever has one open here is refused for good, and nothing is under way
-    /// when this returns. They come back by themselves once the node is in its cluster again.
+    /// Fences the volumes of all clustered VGs, because other nodes may now use them without this node. Open handles fail
+    /// permanently, and no I/O is in flight when this returns. The volumes are reactivated automatically after the node rejoins
+    /// its cluster.
     pub fn give_up(&self, why: &str) {
         self.members_changed(why);
         let (settles, settled) = channel::<()>();
@@ -616,7 +629,8 @@ impl Volumes {
             }
             groups
         };
-        // Nobody waits for a change that is under way: it may wait for the others. It may also end with more volumes.
+        // Fence before waiting for a change in progress, because it may be waiting for other nodes. Fence again afterwards,
+        // because it may have activated more volumes.
         fence();
         let alone = self.changes.lock();
         let groups = fence();
@@ -637,7 +651,7 @@ impl Volumes {
         }
     }
 
-    /// Groups whose volumes wait for a change of another node, by their names.
+    /// Returns the names of the VGs whose volumes are suspended for a change on another node.
     pub fn held(&self) -> Vec<String> {
         let held: Vec<Uuid> = lock(&self.held).volumes.keys().copied().collect();
         let groups = lock(&self.groups);

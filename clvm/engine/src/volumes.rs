@@ -1,4 +1,4 @@
-//! The volumes of a node: what it is asked for.
+//! The volume engine's state and its request handlers.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -28,90 +28,91 @@ use crate::spec::{What, check, specs};
 use crate::start::Started;
 use crate::together::{Held, Others};
 
-/// How long who has a volume open may take to close it.
+/// How long to wait for a volume's users to close it.
 const CLOSED: Duration = Duration::from_secs(3);
-/// Between two looks.
+/// The poll interval.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What the node around the volumes knows, and wants to know.
+/// The engine's interface to the rest of the node daemon: queries and notifications.
 pub trait Around: Send + Sync {
-    /// Devices that lie on others without a sign of it that volumes could see.
+    /// Returns the stacked devices whose backing disks carry no sign of that use which a scan could detect.
     fn stacked(&self) -> Vec<Stacked>;
-    /// Disks that such devices are to lie on, whether they are there yet or not. May read files.
+    /// Returns the disks that are configured to back such devices, even if those devices do not exist yet. May read files.
     ///
     /// # Errors
-    /// Nobody knows: why.
+    /// The disks cannot be determined. The message says why.
     fn promised(&self) -> Result<Vec<String>, String>;
-    /// Waits until the volumes have got the other nodes ([`Volumes::set_others`]), where that is to be expected within `patience`. False: this
-    /// node is in no cluster.
+    /// Waits until the engine has joined the other nodes ([`Volumes::set_others`]), if that can be expected within `patience`.
+    /// Returns false if this node is not in a cluster.
     ///
     /// # Errors
-    /// It is in one, and they have not: why, as in `this node has no quorum`.
+    /// The node is in a cluster, but the engine has not joined. The message says why, for example `this node has no quorum`.
     fn meet(&self, patience: Duration) -> Result<bool, String>;
-    /// Takes a right that one node of the cluster can have at a time, and waits so long for it; nothing where it is there already.
+    /// Takes an exclusive cluster-wide reservation, waiting up to `patience`. Does nothing if this node already holds it.
     ///
     /// # Errors
-    /// Who has it: `in use on node 2`.
+    /// Another node holds it. The message names the holder, for example `in use on node 2`.
     fn reserve(&self, name: &str, patience: Duration) -> Result<(), String>;
-    /// Gives it up.
+    /// Releases a reservation.
     fn give_back(&self, name: &str);
-    /// Who uses the device called `name`, in words.
+    /// Describes the users of the device called `name`.
     fn users(&self, name: &str) -> Vec<String>;
-    /// The users of many volumes, by device name. A node implements this in time that is linear in their number.
+    /// Returns the users of many volumes, by device name. The node daemon implements this in linear time.
     fn users_of_all(&self, names: &[String]) -> HashMap<String, Vec<String>> {
         names.iter().map(|name| (name.clone(), self.users(name))).collect()
     }
-    /// The devices that are attached, by name, with their kernel block devices.
+    /// Returns the attached devices by name, with their kernel block devices.
     fn attached(&self) -> Vec<(String, PathBuf)> {
         Vec::new()
     }
-    /// The users of a device that are file systems.
+    /// Returns the file systems that are mounted on a device.
     fn mounts(&self, _name: &str) -> Vec<String> {
         Vec::new()
     }
-    /// The device called `name` is to go: whoever only has it lets go of it.
+    /// Announces that the device called `name` is about to be removed, so that idle holders release it.
     fn let_go(&self, name: &str);
-    /// The device called `name` is there: who missed it gets it.
+    /// Announces that the device called `name` exists, so that anything waiting for it can open it.
     fn came(&self, name: &str);
-    /// It is gone, and nobody used it.
+    /// Announces that an unused device has been removed.
     fn went(&self, name: &str);
-    /// It has another name, for its users too.
+    /// Announces that a device has been renamed, so that its users adopt the new name.
     fn renamed(&self, old: &str, new: &str);
 }
 
 /// A replicated device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stacked {
-    /// Its name.
+    /// The device's name.
     pub name: String,
-    /// The files and devices that it lies on. Whoever wrote there would write past it.
+    /// Its backing files and devices. A write to one of them would bypass replication.
     pub below: Vec<String>,
-    /// Why it is not to be looked at now.
+    /// Why scans must currently skip the device.
     pub passed_over: Option<String>,
 }
 
-/// See the module.
+/// The volume engine of a node.
 pub struct Volumes {
     pub(crate) root: Root,
     pub(crate) devices: Devices,
     pub(crate) keepers: Keepers,
     pub(crate) around: Arc<dyn Around>,
-    /// Held by who changes something; others are answered meanwhile.
+    /// Serializes changes. Queries are answered while it is held.
     pub(crate) changes: ChangeLock,
     pub(crate) groups: Mutex<Vec<Group>>,
-    /// Groups whose volumes could not all be activated again.
+    /// The VGs with volumes that are waiting to be reactivated.
     pub(crate) awaited: Mutex<Vec<KeptGroup>>,
-    /// The other nodes of the cluster, while this one is in it.
+    /// The other nodes, while this node is a cluster member.
     pub(crate) others: Mutex<Option<Arc<dyn Others>>>,
     pub(crate) held: Mutex<Held>,
     pub(crate) held_probe: health::Probe,
-    /// Rights that another node has to what is in use here: the volume, and who.
+    /// The reservations that another node holds for volumes that are active here: the volume, and a message that names the
+    /// holder.
     pub(crate) contested: Mutex<BTreeMap<String, (String, String)>>,
-    /// What grows by itself, as lvm.conf had it when it was read last.
+    /// The autoextend policies from the last read of lvm.conf.
     pub(crate) policies: Mutex<Policies>,
     pub(crate) started: Mutex<Started>,
     pub(crate) copies: Copies,
-    /// Held by who writes the file of those that are in use.
+    /// Serializes writes of the state file of active volumes.
     saves: Mutex<()>,
 }
 
@@ -122,7 +123,7 @@ impl fmt::Debug for Volumes {
 }
 
 impl Volumes {
-    /// Those of a node with these devices. Nothing is active yet: see [`Volumes::restore`].
+    /// Creates the engine for a node's devices. No volume is active until [`Volumes::restore`] is called.
     pub fn new(root: Root, registry: Arc<Registry>, around: Arc<dyn Around>) -> Volumes {
         Volumes {
             started: Mutex::new(Started::load(&root)),
@@ -143,14 +144,14 @@ impl Volumes {
         }
     }
 
-    /// [`api::DEVICES`]
+    /// Handles [`api::DEVICES`].
     pub fn devices(&self) -> Vec<api::Device> {
         let groups = lock(&self.groups).clone();
         let ours = groups.iter().flat_map(|group| &group.parts.nodes).map(|node| Arc::clone(&node.outer));
         self.devices.list(ours.map(|volume| volume as Arc<dyn BlockDevice>))
     }
 
-    /// [`api::OPEN_PVS`]
+    /// Handles [`api::OPEN_PVS`].
     pub fn open_pvs(&self) -> BTreeMap<Uuid, String> {
         lock(&self.groups)
             .iter()
@@ -159,40 +160,40 @@ impl Volumes {
             .collect()
     }
 
-    /// Whether no volume is active or waited for.
+    /// Whether no volume is active or waiting to be reactivated.
     pub fn is_idle(&self) -> bool {
         let has_groups = !lock(&self.groups).is_empty();
         !has_groups && lock(&self.awaited).iter().all(|kept| kept.volumes.is_empty())
     }
 
-    /// [`api::READ`]
+    /// Handles [`api::READ`].
     ///
     /// # Errors
-    /// There is no such device, or it does not give them.
+    /// The device does not exist, or the read fails.
     pub fn read(&self, piece: &Piece) -> Result<Piece, Refused> {
         self.devices.read(piece)
     }
 
-    /// [`api::READ`] for those who may only look on: what says which PVs there are, and of what groups.
+    /// Handles [`api::READ`] for read-only clients, which may read only PV labels and VG metadata.
     ///
     /// # Errors
-    /// There is no such device, it does not give them, or they are data.
+    /// The device does not exist, the read fails, or the range holds user data.
     pub fn read_metadata(&self, piece: &Piece) -> Result<Piece, Refused> {
         self.devices.read_metadata(piece)
     }
 
-    /// [`api::WRITE`]
+    /// Handles [`api::WRITE`].
     ///
     /// # Errors
-    /// There is no such device, or it does not take them.
+    /// The device does not exist, or the write fails.
     pub fn write(&self, piece: &Piece) -> Result<(), Refused> {
         self.devices.write(piece)
     }
 
-    /// [`api::ACTIVATE`]
+    /// Handles [`api::ACTIVATE`] on this node.
     ///
     /// # Errors
-    /// An LV cannot be used. None of them is, then, that was not before.
+    /// An LV cannot be activated. In that case no additional LV is activated.
     pub fn activate(&self, wish: &Activate) -> Result<(), Refused> {
         let _alone = self.changes.lock();
         let known = lock(&self.groups).iter().find(|group| group.text.name == wish.group).cloned();
@@ -221,8 +222,8 @@ impl Volumes {
                 wanted.entry(uuid).and_modify(|mode| mode.read_only = is_listed);
                 continue;
             }
-            // Only a refresh changes the access of a volume that is active. An origin that is activated again along with a new
-            // snapshot stays exclusive, also after the snapshot is removed.
+            // Only a refresh changes the access mode of an active volume. An origin that is reactivated along with a new snapshot
+            // stays exclusive, even after the snapshot is removed.
             let mode = match wanted.get(&uuid) {
                 Some(before) => {
                     let exclusive = exclusive || before.exclusive && !crate::can_be_shared(&text, name);
@@ -284,12 +285,12 @@ impl Volumes {
                 text.lvs.iter().filter(|lv| list.admits(text, lv)).map(|lv| lv.name.clone()).collect()
             }
         };
-        // The store of a backup's snapshot is written by the daemon itself.
+        // The daemon itself must be able to write to a backup's snapshot store.
         names.retain(|name| text.lv(name).is_some_and(|lv| crate::copy::room_of(lv).is_none()));
         Ok(names)
     }
 
-    /// Whether the pools of volumes have made them.
+    /// Ensures that the pools of these thin volumes have created them.
     fn check_told(&self, group: &str, tables: &[mapping::Mapped]) -> Result<(), Refused> {
         let groups = lock(&self.groups).clone();
         let Some(group) = groups.iter().find(|known| known.text.name == group) else { return Ok(()) };
@@ -303,7 +304,7 @@ impl Volumes {
         Ok(())
     }
 
-    /// The text of a group that counts, as its devices have it.
+    /// Returns the current metadata of a VG from the scanned devices.
     pub(crate) fn text_of(
         &self,
         looked: &Looked,
@@ -330,14 +331,14 @@ impl Volumes {
         Ok(found.group.clone())
     }
 
-    /// [`api::DEACTIVATE`]
+    /// Handles [`api::DEACTIVATE`] on this node.
     ///
     /// # Errors
-    /// Somebody uses one of them: all stay.
+    /// One of the volumes is in use. All of them stay active.
     pub fn deactivate(&self, wish: &Deactivate) -> Result<Vec<String>, Refused> {
         let _alone = self.changes.lock();
         let mut left = Vec::new();
-        // Those that are waited for are no more.
+        // Cancel the pending reactivation of these volumes.
         lock(&self.awaited).retain_mut(|kept| {
             let is_meant = |name: &String| wish.volumes.is_empty() || wish.volumes.contains(name);
             kept.volumes.retain(|volume| {
@@ -371,7 +372,7 @@ impl Volumes {
         self.turn(Some(group), Wish { text, pvs, wanted }, || Ok(left))
     }
 
-    /// Has a group be what is wished, with its devices in the registry. Changes come one by one.
+    /// Switches a VG to the desired state, and updates its devices in the registry. The caller must serialize changes.
     pub(crate) fn turn<T>(
         &self,
         known: Option<Group>,
@@ -407,7 +408,7 @@ impl Volumes {
         Ok(given)
     }
 
-    /// Takes a group out whose volumes are fenced.
+    /// Removes a VG whose volumes have been fenced.
     pub(crate) fn forget(&self, group: &Group) {
         lock(&self.groups).retain(|other| other.text.uuid != group.text.uuid);
         for images in &group.parts.images {
@@ -452,7 +453,7 @@ impl Volumes {
         }
     }
 
-    /// Refuses to take volumes from their users, after a moment in which those who only look may go.
+    /// Refuses to remove volumes that are in use. Waits briefly, so that short-lived readers can close them.
     pub(crate) fn check_unused(&self, group: &Group, left: &[Uuid]) -> Result<(), Refused> {
         let end = Instant::now() + CLOSED;
         loop {
@@ -473,13 +474,13 @@ impl Volumes {
         }
     }
 
-    /// Who uses the device called `name`.
+    /// Describes the users of the device called `name`.
     pub(crate) fn users(&self, name: &str) -> Vec<String> {
         let above = groups_by_pv(&lock(&self.groups)).remove(name).unwrap_or_default();
         [above, self.around.users(name)].concat()
     }
 
-    /// The device names of the active volumes that lie on the device called `name`.
+    /// Returns the device names of the active volumes that are stacked on the device called `name`.
     pub fn on(&self, name: &str) -> Vec<String> {
         let mut found = Vec::new();
         for group in lock(&self.groups).iter() {
@@ -491,7 +492,7 @@ impl Volumes {
         found
     }
 
-    /// [`api::LIST`]
+    /// Handles [`api::LIST`].
     pub fn list(&self) -> Vec<Active> {
         let groups = lock(&self.groups).clone();
         let policy = lock(&self.policies).pools;
@@ -510,14 +511,14 @@ impl Volumes {
                 one.trouble = Some(words.clone());
             }
         }
-        // Only pools have metadata.
+        // Only pools report metadata usage.
         all.iter_mut()
             .filter(|one| one.metadata.is_some())
             .for_each(|pool| pool.outlook = Some(grows.clone()));
         all
     }
 
-    /// [`api::BELOW`]
+    /// Handles [`api::BELOW`].
     pub fn below(&self, group: &str, volume: &str) -> Option<Vec<String>> {
         let groups = lock(&self.groups);
         let group = groups.iter().find(|known| known.text.name == group)?;
@@ -529,7 +530,7 @@ impl Volumes {
         Some(names)
     }
 
-    /// Tells the node of all devices again: some of those who want them may not have been there.
+    /// Announces all devices again, because some of their users may have started after the first announcement.
     pub fn tell_again(&self) {
         let groups = lock(&self.groups).clone();
         groups
@@ -538,7 +539,7 @@ impl Volumes {
             .for_each(|name| self.around.came(&name));
     }
 
-    /// Volumes that were in use when the daemon before this one ended and are not yet, by the names of their devices, and why.
+    /// Returns the volumes that were active under the previous daemon and are not active yet: the device name and the reason.
     pub fn awaited(&self) -> Vec<(String, String)> {
         let awaited = lock(&self.awaited);
         let volumes = awaited.iter().flat_map(|kept| kept.volumes.iter().map(move |volume| (kept, volume)));
@@ -548,7 +549,7 @@ impl Volumes {
     }
 
     pub(crate) fn save(&self) {
-        // What is known later is written later.
+        // Read the state under this lock, so that an older state never overwrites a newer one.
         let _alone = lock(&self.saves);
         let groups: Vec<KeptGroup> = lock(&self.groups).iter().map(KeptGroup::of).collect();
         let awaited = lock(&self.awaited).clone();
@@ -559,7 +560,7 @@ impl Volumes {
         }
     }
 
-    /// Ends what works for the volumes. They stay in the file of those that are in use.
+    /// Stops all work on the volumes. They stay in the state file of active volumes.
     pub fn stop(&self) {
         self.copies.spoil_all("the node daemon ends", false);
         let _alone = self.changes.lock();
@@ -584,7 +585,7 @@ impl Volumes {
     }
 }
 
-/// The devices that users see, by their names.
+/// Returns a VG's user-visible devices, by name.
 fn devices_of(group: &Group) -> BTreeMap<String, Arc<dyn BlockDevice>> {
     let has_device = |node: &&Node| {
         group.wanted.contains_key(&node.spec.uuid)
@@ -599,7 +600,7 @@ fn devices_of(group: &Group) -> BTreeMap<String, Arc<dyn BlockDevice>> {
     group.parts.nodes.iter().filter(has_device).map(device).collect()
 }
 
-/// The groups as users of their PVs, by device name.
+/// Returns the VGs as users of their PVs, by device name.
 fn groups_by_pv(groups: &[Group]) -> HashMap<String, Vec<String>> {
     let mut users: HashMap<String, Vec<String>> = HashMap::new();
     for group in groups {
@@ -610,7 +611,7 @@ fn groups_by_pv(groups: &[Group]) -> HashMap<String, Vec<String>> {
     users
 }
 
-/// Refuses volumes that device-mapper has active, or whose pool, origin or snapshots it has.
+/// Refuses volumes that are active in device-mapper, or whose pool, origin or snapshots are.
 fn check_not_mapped(text: &VolumeGroup, lvs: &[Uuid], there: &dyn Fn(Uuid) -> bool) -> Result<(), Refused> {
     let mapped = Mapped::read();
     if !text.lvs.iter().any(|lv| mapped.has(text.uuid, lv.uuid)) {

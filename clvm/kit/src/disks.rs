@@ -1,4 +1,4 @@
-//! Disks in memory.
+//! In-memory disks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,24 +6,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use clvm_store::Device;
 
-/// What a disk writes whole or not at all.
+/// The unit that a disk writes atomically.
 pub const SECTOR: u64 = 512;
 
 type Sector = Arc<[u8]>;
 
-/// What a disk has; sectors that nobody wrote are zero.
+/// The contents of a disk. Unwritten sectors are zero.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Image {
     sectors: BTreeMap<u64, Sector>,
 }
 
 impl Image {
-    /// The sectors that were written, by their numbers.
+    /// Returns the written sectors with their numbers.
     pub fn written(&self) -> impl Iterator<Item = (u64, &[u8])> {
         self.sectors.iter().map(|(number, bytes)| (*number, &**bytes))
     }
 
-    /// Whether somebody wrote that one.
+    /// Whether this sector has been written.
     pub fn has(&self, number: u64) -> bool {
         self.sectors.contains_key(&number)
     }
@@ -45,23 +45,23 @@ impl Image {
     }
 }
 
-/// What happened to the disks of a machine.
+/// An operation on one of a simulated host's disks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A write: the place of the disk, and sectors.
+    /// A write: the index of the disk, and the sectors.
     Write(usize, Vec<(u64, Sector)>),
-    /// All that was written to that disk is on its medium.
+    /// A flush: all earlier writes to that disk are on stable storage.
     Flush(usize),
 }
 
-/// All disks of a machine, and what happened to them.
+/// All disks of a simulated host, and the log of their operations.
 #[derive(Debug, Default)]
 pub(crate) struct Shelf {
     pub images: Vec<Image>,
     pub events: Vec<Event>,
 }
 
-/// A disk that notes what is written to it.
+/// A disk that records its writes.
 pub struct Disk {
     pub(crate) shelf: Arc<Mutex<Shelf>>,
     pub(crate) place: usize,
@@ -100,7 +100,7 @@ impl Device for Disk {
         let mut shelf = self.shelf();
         let image = &mut shelf.images[self.place];
         let (first, last) = (offset / SECTOR, (offset + bytes.len() as u64).div_ceil(SECTOR));
-        // Of a sector that is written in part, the kernel writes the rest again.
+        // Like the kernel, complete a partial sector with a read-modify-write.
         let mut whole = vec![0; ((last - first) * SECTOR) as usize];
         image.read(first * SECTOR, &mut whole);
         let start = (offset - first * SECTOR) as usize;

@@ -1,4 +1,5 @@
-//! A machine whose disks note what the commands of volume groups write, and what a power cut leaves of that. For tests only.
+//! A simulated host whose disks record what the volume commands write, and the states that a power failure could leave. For tests
+//! only.
 //!
 //! ```text
 //!   Machine::run(disks, "lvcreate ...") ─▶ disks afterwards, and every write and flush ─▶ power_cuts ─▶ disks that somebody finds

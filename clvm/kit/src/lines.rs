@@ -1,22 +1,22 @@
-//! Command lines that write, at least one of each command.
+//! Test command lines that write to disks, at least one for each command.
 
 use crate::{Image, Machine};
 
-/// A command line, and what is there before it.
+/// A command line and its setup.
 #[derive(Clone, Copy, Debug)]
 pub struct Case {
-    /// Lines after [`FIRST`].
+    /// The setup commands that run after [`FIRST`].
     pub before: &'static [&'static str],
-    /// A disk that was away during the last of them.
+    /// A disk that was missing during the last setup command.
     pub away: Option<usize>,
-    /// What the power cuts.
+    /// The command that the power failure interrupts.
     pub line: &'static str,
-    /// States between the old one and the new one: commands that copy data have some.
+    /// The number of valid intermediate states. Only commands that copy data have any.
     pub between: usize,
 }
 
 impl Case {
-    /// The disks before its line, where `first` are those after [`FIRST`].
+    /// Returns the disks after this case's setup. `first` holds the disks after [`FIRST`].
     pub fn disks(&self, machine: &Machine, first: &[Image]) -> Vec<Image> {
         let Some((last, others)) = self.before.split_last() else { return first.to_vec() };
         let old = machine.after(first.to_vec(), others);
@@ -28,12 +28,11 @@ impl Case {
     }
 }
 
-/// A PV of the group with a second metadata area, which is not at the end of its disk.
+/// Adds a PV with a second metadata area that is not at the end of its disk.
 const TWO_AREAS: &[&str] =
     &["pvcreate -y --metadatacopies 2 --setphysicalvolumesize 20m %4", "vgextend vg %4"];
 
-/// What is there before each case: of five disks, three in a group, the last of which has nothing on it, one without a group, and one that
-/// is no PV.
+/// The setup of every case. Of five disks, three are in a VG (the third is empty), one is an orphan PV, and one is not a PV.
 pub const FIRST: &[&str] = &[
     "pvcreate %0 %1 %2 %3",
     "vgcreate -s 64k vg %0 %1 %2",
@@ -43,7 +42,7 @@ pub const FIRST: &[&str] = &[
     "lvcreate -an -l 4 -s -n snap vg/lin %1",
 ];
 
-/// A pool for thin volumes.
+/// Creates a thin pool with one thin volume.
 const POOL: &[&str] =
     &["lvcreate -an -l 8 -T vg/pool %0 %1", "lvcreate -an -V 1m --thinpool vg/pool -n thin"];
 
@@ -73,7 +72,7 @@ const fn after(before: &'static [&'static str], line: &'static str) -> Case {
     Case { before, away: None, line, between: 0 }
 }
 
-/// See the module.
+/// All test cases.
 pub const LINES: &[Case] = &[
     line("pvcreate %4"),
     line("pvcreate -ff -y %3"),

@@ -1,4 +1,4 @@
-//! A machine on which commands run, each on the disks that it is given.
+//! A simulated host that runs each command on the disk images that it is given.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -10,32 +10,32 @@ use world::Folder;
 
 use crate::disks::{Disk, Event, Image, Shelf};
 
-/// See the module.
+/// A simulated host with in-memory disks.
 pub struct Machine {
     folder: Folder,
     names: Vec<String>,
     size_bytes: u64,
 }
 
-/// What a command did.
+/// The result of a command.
 #[derive(Debug)]
 pub struct Ran {
-    /// Its exit code.
+    /// The exit code.
     pub code: i32,
-    /// Both outputs.
+    /// Standard output, followed by standard error.
     pub said: String,
     /// The disks afterwards.
     pub disks: Vec<Image>,
-    /// What happened to them.
+    /// The writes and flushes that the command issued.
     pub events: Vec<Event>,
 }
 
 impl Machine {
-    /// With so many disks.
+    /// Creates a host with `disks` disks.
     pub fn new(disks: usize, size_bytes: u64) -> Machine {
         let folder = Folder::new();
         let disk = |number| {
-            // Their bytes are in memory: the files are there to be found.
+            // The contents are in memory. The files exist only so that scans find the disks.
             let path = folder.put(&format!("disks/{number}"), "");
             let file = std::fs::File::options().write(true).open(&path);
             file.and_then(|file| file.set_len(size_bytes))
@@ -51,7 +51,7 @@ impl Machine {
         Machine { folder, names, size_bytes }
     }
 
-    /// Empty disks.
+    /// Returns empty disks.
     pub fn blank(&self) -> Vec<Image> {
         vec![Image::default(); self.names.len()]
     }
@@ -66,7 +66,7 @@ impl Machine {
         Arc::new(Disk { shelf, place, name, size_bytes: self.size_bytes })
     }
 
-    /// Runs a command line; `%0` is the first disk, and `%file` a file that stays.
+    /// Runs a command line. `%0` is the first disk, and `%file` is a file that persists between commands.
     pub fn run(&self, disks: &[Image], line: &str) -> Ran {
         let file = self.folder.path("file").to_string_lossy().into_owned();
         let word = |word: &str| {
@@ -86,7 +86,7 @@ impl Machine {
         Ran { code, said: format!("{out}{err}"), disks: shelf.images, events: shelf.events }
     }
 
-    /// The disks after some command lines, all of which have to end well.
+    /// Runs command lines that must all succeed, and returns the resulting disks.
     pub fn after(&self, disks: Vec<Image>, lines: &[&str]) -> Vec<Image> {
         lines.iter().fold(disks, |disks, line| {
             let ran = self.run(&disks, line);
@@ -95,14 +95,14 @@ impl Machine {
         })
     }
 
-    /// What is on disks.
+    /// Scans the disks.
     pub fn look(&self, disks: &[Image]) -> Looked {
         let shelf = Arc::new(Mutex::new(Shelf { images: disks.to_vec(), events: Vec::new() }));
         look((0..disks.len()).map(|place| self.disk(&shelf, place)).collect(), LIMIT)
     }
 }
 
-/// The groups that are there, by their names.
+/// Returns the VGs that a scan found, sorted by name.
 pub fn groups(looked: &Looked) -> Vec<VolumeGroup> {
     let mut groups: Vec<VolumeGroup> = looked.survey.groups.iter().map(|found| found.group.clone()).collect();
     groups.sort_by(|one, other| (&one.name, one.uuid.as_bytes()).cmp(&(&other.name, other.uuid.as_bytes())));

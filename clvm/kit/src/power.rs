@@ -1,27 +1,27 @@
-//! What is on the disks after the power went.
+//! The disk states that a power failure could leave.
 
 use base::Entropy;
 
 use crate::disks::{Event, Image};
 
-/// Random parts of what was not flushed, after each write.
+/// The number of random subsets of the unflushed sectors to try after each write.
 const PARTS: usize = 3;
 
-/// What is there of the writes since each disk's last flush.
+/// Which of the writes since each disk's last flush survive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Left {
-    /// Nothing.
+    /// None of them.
     Nothing,
     /// All of them.
     Everything,
-    /// The last one alone: disks write in an order of their own.
+    /// Only the last one, because disks reorder writes.
     Last,
-    /// Some sectors.
+    /// A random subset of the sectors.
     Some,
 }
 
-/// Has the power go after each write of `events`. `see` gets the number of the write, what is left of those that were not flushed, and the
-/// disks.
+/// Simulates a power failure after each write in `events`. `see` receives the number of the write, which unflushed writes
+/// survived, and the disks.
 pub fn power_cuts(
     before: &[Image],
     events: &[Event],

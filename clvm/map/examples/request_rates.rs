@@ -1,4 +1,4 @@
-//! What a volume costs a request: `cargo run --release -p plinth-clvm-map --example request_rates`.
+//! Measures a volume's overhead per request: `cargo run --release -p plinth-clvm-map --example request_rates`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::cell::RefCell;
@@ -20,7 +20,7 @@ impl Complete for Sink {
     }
 }
 
-/// Nanoseconds that this thread has had a processor: others use the machine, too.
+/// Returns this thread's CPU time in nanoseconds, which excludes other load on the host.
 fn spent() -> u64 {
     let times = std::fs::read_to_string("/proc/thread-self/schedstat").expect("a kernel that counts");
     times.split(' ').next().and_then(|spent| spent.parse().ok()).expect("a number")

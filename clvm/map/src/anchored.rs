@@ -1,8 +1,9 @@
-//! A volume that gets its places as it is written, for users that outlive this process.
+//! A wrapper for a thin-provisioned volume whose users outlive this process.
 //!
-//! Where such a volume keeps new places in memory until a flush, they are gone with the process, and so is what was written there. A mounted
-//! file system goes on with the next process, and would miss it without a word. So a write to a chunk that may have no lasting place yet is
-//! answered after a flush; one flush does for all that wait. Later writes to that chunk cost nothing.
+//! If a thin volume keeps new mappings in memory until a flush, they are lost when the process dies, together with the data
+//! written there. A mounted file system would continue with the next process and silently lose that data. A write to a chunk that
+//! may have no persisted mapping therefore completes only after a flush. One flush serves all waiting writes, and later writes to
+//! the chunk have no extra cost.
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak as RcWeak};
@@ -16,7 +17,7 @@ use block::{
 
 use crate::copies::Bits;
 
-/// See the module.
+/// A thin-provisioned device whose writes complete only once their mappings are persisted.
 #[derive(Debug)]
 pub struct Anchored {
     below: Arc<dyn BlockDevice>,
@@ -27,17 +28,18 @@ pub struct Anchored {
 struct Known {
     chunk_bytes: u64,
     chunks: u32,
-    /// Raised when chunks may lose their places.
+    /// Incremented whenever chunks may lose their mappings.
     losses: Arc<AtomicU64>,
-    /// Chunks whose places last, as of so many losses.
+    /// The chunks with persisted mappings, and the value of `losses` for which this is valid.
     lasting: Mutex<(u64, Bits)>,
 }
 
 impl Anchored {
-    /// `below`, which gives places to chunks of that size. Whoever has it give them up (a snapshot shares them) raises `losses` before and after that.
+    /// Wraps `below`, which allocates chunks of `chunk_bytes`. Any code that invalidates its mappings, for example by sharing
+    /// them with a snapshot, must increment `losses` before and after doing so.
     pub fn new(below: Arc<dyn BlockDevice>, chunk_bytes: u64, losses: Arc<AtomicU64>) -> Anchored {
         let chunks = below.geometry().size_bytes.div_ceil(chunk_bytes.max(1));
-        // Of what lies behind, each write is flushed.
+        // Every write beyond the tracked chunks is flushed.
         let chunks = u32::try_from(chunks).unwrap_or(u32::MAX).min(CHUNKS_MAX);
         let lasting = Mutex::new((losses.load(Ordering::SeqCst), Bits::new(chunks, false)));
         Anchored {
@@ -47,7 +49,7 @@ impl Anchored {
     }
 }
 
-/// Chunks that are remembered: 32 MiB of bits.
+/// The maximum number of tracked chunks, which takes a 32 MiB bitmap.
 const CHUNKS_MAX: u32 = 1 << 28;
 
 impl Known {
@@ -69,7 +71,7 @@ impl Known {
         self.chunks(request).all(|chunk| u32::try_from(chunk).is_ok_and(|chunk| lasting.1.get(chunk)))
     }
 
-    /// They are, unless places were lost since there were `losses`.
+    /// Marks a request's chunks as persisted, unless the counter has changed from `losses`.
     fn settle(&self, request: &Request, losses: u64) {
         let mut lasting = self.lasting();
         if lasting.0 == losses {
@@ -113,14 +115,14 @@ struct Inner {
     below: Rc<dyn Channel>,
     known: Arc<Known>,
     completions: CompletionQueue,
-    /// Writes that are done, and the losses that there were then.
+    /// Finished writes that wait for the next flush, each with the value of `losses` at its submission.
     waiting: RefCell<Vec<(u64, Request)>>,
-    /// Those of them that the flush is for.
+    /// The writes that the flush in flight covers.
     flushed: RefCell<Vec<(u64, Request)>>,
     is_flushing: Cell<bool>,
 }
 
-/// Tokens that are no number of losses.
+/// Special completion tokens. Any other token is a value of `losses`.
 const FLUSH: u64 = u64::MAX;
 const ZEROES: u64 = u64::MAX - 1;
 
@@ -131,12 +133,12 @@ impl Channel for AnchoredChannel {
                 let losses = self.0.known.losses.load(Ordering::SeqCst);
                 request.push_frame(Rc::clone(&self.0) as Rc<dyn Complete>, losses);
             }
-            // Zeroes need no place, and what was there must not come back.
+            // Zeroing may unmap chunks, and the old data must not reappear.
             Op::WriteZeroes { .. } => {
                 self.0.known.losses.fetch_add(1, Ordering::SeqCst);
                 request.push_frame(Rc::clone(&self.0) as Rc<dyn Complete>, ZEROES);
             }
-            // Its chunks give their places up.
+            // A discard unmaps its chunks.
             Op::Discard => _ = self.0.known.losses.fetch_add(1, Ordering::SeqCst),
             Op::Read | Op::Flush | Op::Map => {}
         }
@@ -188,7 +190,7 @@ impl Drop for AnchoredChannel {
 }
 
 impl Drop for Inner {
-    /// The thread ends, and with it everybody who could be told.
+    /// Abandons the waiting requests, because their thread is exiting and nothing is left to notify.
     fn drop(&mut self) {
         self.waiting.take().into_iter().chain(self.flushed.take()).for_each(|(_, request)| request.abandon());
     }

@@ -1,4 +1,4 @@
-//! A thread's way to what a volume is made of.
+//! One thread's channel to a volume's underlying devices.
 
 use std::cell::{OnceCell, RefCell};
 use std::ops::Range;
@@ -17,7 +17,7 @@ use crate::marks::Marks;
 use crate::pieces::{To, changes};
 use crate::table::Table;
 
-/// The table that counts. Its number changes with it: channels look at that alone.
+/// The current table. Its number changes along with it, so channels only need to check the number.
 #[derive(Debug)]
 pub(crate) struct Current {
     number: AtomicU64,
@@ -49,21 +49,21 @@ impl Current {
     }
 }
 
-/// A thread's way to one device.
+/// One thread's channel to one underlying device.
 pub(crate) struct Lane {
     channel: Rc<dyn Channel>,
     marks: Arc<Marks>,
 }
 
 impl Lane {
-    /// Has the device do it from byte `below` on. It comes back with its offset.
+    /// Submits a request to the device at byte offset `below`. The original offset is restored on completion.
     pub fn submit(self: &Rc<Self>, mut request: Request, below: u64) {
         request.push_frame(Rc::clone(self) as Rc<dyn Complete>, request.offset);
         request.offset = below;
         self.channel.submit(request);
     }
 
-    /// A flush, where there is something to flush; else it comes back.
+    /// Submits a flush if the device has unflushed writes. Otherwise returns the request.
     pub fn flush(self: &Rc<Self>, mut request: Request) -> Option<Request> {
         let Some(began) = self.marks.begin() else { return Some(request) };
         request.push_frame(Rc::clone(self) as Rc<dyn Complete>, began);
@@ -81,14 +81,14 @@ impl Complete for Lane {
             }
             return request.complete(result);
         }
-        // What failed may have been done in part.
+        // A failed write may have been applied in part.
         if changes(request.op) && !(request.op == Op::Write { fua: true } && result.is_ok()) {
             self.marks.written();
         }
         if let (Op::Discard | Op::Map, Err(IoError { kind: IoErrorKind::Unsupported, .. })) =
             (request.op, result)
         {
-            // Space that cannot be freed stays, and is not known to be free.
+            // If the device cannot discard or map, the space stays allocated and is reported as mapped.
             result = Ok(());
         }
         if request.op == Op::Map && result.is_ok() && request.extents.is_empty() {
@@ -105,7 +105,7 @@ impl Complete for Lane {
     }
 }
 
-/// A table with this thread's ways to its devices.
+/// A table, with this thread's channels to its devices.
 pub(crate) struct View {
     number: u64,
     pub table: Arc<Table>,
@@ -115,7 +115,7 @@ pub(crate) struct View {
 
 impl View {
     fn new(current: &Current) -> View {
-        // In this order: a newer table under an older number is looked at once more.
+        // Read the number first. A newer table under an older number only causes another reload.
         let number = current.number();
         let table = current.table();
         let lanes = table.below.iter().map(|_| OnceCell::new()).collect();
@@ -123,7 +123,7 @@ impl View {
         View { number, table, lanes, guard }
     }
 
-    /// The way to a device, which is opened when it is used first.
+    /// Returns the channel to a device, and opens it on first use.
     pub fn lane(&self, lane: usize, context: &ChannelContext) -> Result<&Rc<Lane>, IoError> {
         let (known, below) = (&self.lanes[lane], &self.table.below[lane]);
         if let Some(lane) = known.get() {
@@ -134,12 +134,12 @@ impl View {
     }
 }
 
-/// See the module.
+/// One thread's channel to a volume. It maps requests through the current table.
 pub(crate) struct TableChannel {
     current: Arc<Current>,
     context: ChannelContext,
     view: RefCell<Rc<View>>,
-    /// Changes that the guard has not admitted, with the bytes that it has yet to.
+    /// Writes that the guard has not admitted yet, each with the byte range that remains to be admitted.
     waiting: RefCell<Vec<(Request, Range<u64>)>>,
 }
 
@@ -158,12 +158,12 @@ impl TableChannel {
     #[cold]
     fn look(&self) {
         let view = Rc::new(View::new(&self.current));
-        // The old channels may end more than themselves.
+        // Drop the old view outside the borrow, because closing its channels may have further effects.
         let old = self.view.replace(view);
         drop(old);
     }
 
-    /// Passes a change on, or keeps it until the guard calls.
+    /// Passes a write on if the guard admits it. Otherwise queues it until the guard calls back.
     #[cold]
     fn ask_guard(&self, view: &Rc<View>, request: Request, mut bytes: Range<u64>) {
         if view.guard.as_ref().is_none_or(|guard| guard.admits(&mut bytes, &self.context.calls.caller())) {
@@ -172,7 +172,7 @@ impl TableChannel {
         self.waiting.borrow_mut().push((request, bytes));
     }
 
-    /// What the whole of a request lies on; else it is split.
+    /// Submits a request to the one target that covers all of it, or else splits it.
     fn pass(&self, view: &Rc<View>, mut request: Request) {
         let result = match view.table.one_place(request.offset, request.len) {
             Some((To::Lane(lane), below)) => match view.lane(lane, &self.context) {
@@ -187,7 +187,8 @@ impl TableChannel {
     }
 }
 
-/// The volume's gate calls when it opens again. A user without requests lets go of the old table then, and of disks that the volume has left.
+/// The volume's gate calls this when it reopens. An idle channel then releases the old table, and the disks that the volume no
+/// longer uses.
 impl Called for TableChannel {
     fn called(self: Rc<Self>) {
         if self.current.number() != self.view.borrow().number {
@@ -228,7 +229,7 @@ impl Channel for TableChannel {
     }
 }
 
-/// Does a request where no device is.
+/// Serves a request to a zero or error segment.
 pub(crate) fn of_nothing(to: To, request: &mut Request) -> Result<(), IoError> {
     let Request { op, offset, len, .. } = *request;
     match op {

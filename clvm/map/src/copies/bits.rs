@@ -1,8 +1,8 @@
-//! A bit for each region.
+//! A bitmap with one bit per region.
 
 use std::ops::Range;
 
-/// See the module.
+/// A fixed-size bitmap that counts its set bits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Bits {
     words: Vec<u64>,
@@ -11,7 +11,7 @@ pub(crate) struct Bits {
 }
 
 impl Bits {
-    /// So many, all of them `value`.
+    /// Creates `len` bits, all set to `value`.
     pub fn new(len: u32, value: bool) -> Bits {
         let mut bits = Bits { words: vec![0; len.div_ceil(64) as usize], len, set: 0 };
         if value {
@@ -24,7 +24,7 @@ impl Bits {
         self.words.get(at as usize / 64).is_some_and(|word| word >> (at % 64) & 1 == 1)
     }
 
-    /// Whether it was otherwise.
+    /// Sets or clears a bit. Returns whether it changed.
     pub fn set(&mut self, at: u32, value: bool) -> bool {
         if at >= self.len || self.get(at) == value {
             return false;
@@ -34,7 +34,7 @@ impl Bits {
         true
     }
 
-    /// How many are set.
+    /// Returns the number of set bits.
     pub fn count(&self) -> u32 {
         self.set
     }
@@ -43,7 +43,7 @@ impl Bits {
         self.set > 0 && range.into_iter().any(|at| self.get(at))
     }
 
-    /// Those that are set, in order.
+    /// Returns the indices of the set bits, in order.
     pub fn iter(&self) -> impl Iterator<Item = u32> {
         let words = self.words.iter().enumerate().filter(|(_, word)| **word != 0);
         words.flat_map(|(n, word)| {
