@@ -1,4 +1,4 @@
-//! For tests/fuzz: metadata volumes of a raid1 whose bytes anybody could have written.
+//! The fuzz target (tests/fuzz) for raid1 metadata volumes with arbitrary contents.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use crate::copies::{About, Copies, Image, Standing};
 
 const SIZE: u64 = 1 << 20;
 
-/// What an image of a raid1 that was put away says.
+/// Returns the log of an image of a cleanly closed raid1.
 fn clean(number: u8) -> Vec<u8> {
     let mut said = vec![0; 8192];
     said[..4].copy_from_slice(b"DmRd");
@@ -20,14 +20,15 @@ fn clean(number: u8) -> Vec<u8> {
     said
 }
 
-/// Changes bytes of what two images say of themselves: which image, where, and what is there. What comes of that can be used.
+/// Mutates the logs of two images. Each input record gives an image, an offset and a byte. If the raid opens, its state must be
+/// consistent.
 ///
 /// # Panics
-/// It does not.
+/// The state is inconsistent.
 pub fn fuzz(input: &[u8]) {
     let mut said = [clean(0), clean(1)];
     for change in input.chunks_exact(4) {
-        // The fields are at the begin of each of the two blocks.
+        // The fields are at the start of each of the two blocks.
         let at = usize::from(change[1] & 1) * 4096 + usize::from(change[2]) * 2 + usize::from(change[1] >> 7);
         said[usize::from(change[0] & 1)][at] = change[3];
     }

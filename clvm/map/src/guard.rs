@@ -1,13 +1,13 @@
-//! Somebody who has to see bytes of a volume before they are changed.
+//! A hook that must see a volume's data before it is overwritten.
 
 use std::fmt;
 use std::ops::Range;
 
 use block::Caller;
 
-/// See the module, and [`crate::Volume::set_guard`].
+/// Admits or delays the writes to a volume. See [`crate::Volume::set_guard`].
 pub trait Guard: Send + Sync + fmt::Debug {
-    /// Whether these bytes may be changed. If not, they begin where the first ones are that may not, and `caller` is called when it is
-    /// worth asking again. On any thread; it must not block.
+    /// Whether these bytes may be overwritten. If not, advances the start of `bytes` to the first byte that may not, and calls
+    /// `caller` when a retry may succeed. This runs on any thread, and must not block.
     fn admits(&self, bytes: &mut Range<u64>, caller: &Caller) -> bool;
 }

@@ -1,4 +1,4 @@
-//! A request that does not lie in one place: its pieces, and what is answered once all of them are done.
+//! Splits a request that spans several targets into pieces, and completes it once all pieces have finished.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -8,10 +8,10 @@ use block::{Bufs, ChannelContext, Complete, Extent, ExtentState, IoError, Op, Re
 use crate::channel::{View, of_nothing};
 use crate::pieces::{Piece, To};
 
-/// Of an [`Op::Map`] that is split, only so much is looked at. What lies behind is said to be mapped.
+/// Only this much of a split [`Op::Map`] is examined. The rest is reported as mapped.
 const MAP_BYTES_MAX: u64 = 64 << 20;
 
-/// See the module.
+/// A split request that is waiting for its pieces.
 pub(crate) struct Join {
     whole: RefCell<Option<Request>>,
     pieces: Vec<Piece>,
@@ -25,7 +25,7 @@ impl Join {
         Rc::new(Join { whole, pieces, left, result: Cell::new(Ok(())) })
     }
 
-    /// Sends the pieces of a request on their ways.
+    /// Splits a request and submits its pieces.
     pub fn split(view: &View, context: &ChannelContext, whole: Request) {
         let (op, offset) = (whole.op, whole.offset);
         let len = if op == Op::Map { whole.len.min(MAP_BYTES_MAX) } else { whole.len };
@@ -59,7 +59,7 @@ impl Join {
         }
     }
 
-    /// Flushes each device that needs it.
+    /// Flushes each device that has unflushed writes.
     pub fn flush(view: &View, context: &ChannelContext, whole: Request) {
         let due = |lane: &usize| view.table.below[*lane].marks.is_due();
         let lanes: Vec<usize> = (0..view.table.below.len()).filter(due).collect();
@@ -92,7 +92,7 @@ impl Join {
         }
     }
 
-    /// What a piece brought.
+    /// Copies a piece's data or extents into the whole request.
     fn take(&self, piece: Piece, part: &mut Request) {
         let mut whole = self.whole.borrow_mut();
         let Some(whole) = &mut *whole else { return };
@@ -136,7 +136,7 @@ impl Complete for Join {
 }
 
 impl Drop for Join {
-    /// The thread ends, and with it everybody who could be told.
+    /// Abandons the request, because its thread is exiting and nothing is left to notify.
     fn drop(&mut self) {
         if let Some(whole) = self.whole.take() {
             whole.abandon();
@@ -144,7 +144,7 @@ impl Drop for Join {
     }
 }
 
-/// Calls `each` with the bytes of a piece as they lie in the buffers of the whole, and where they are in the piece.
+/// Calls `each` for every slice of the whole request's buffers that belongs to `piece`, with the slice's range within the piece.
 fn between(bufs: &Bufs, piece: Piece, mut each: impl FnMut(&[u8], std::ops::Range<usize>)) {
     let (mut number, mut start) = (0, 0);
     for run in piece.runs() {
@@ -179,7 +179,7 @@ fn between_mut(bufs: &mut Bufs, piece: Piece, mut each: impl FnMut(&mut [u8], st
     }
 }
 
-/// What a piece found, by the bytes of the whole request.
+/// Translates the extents that a piece found to offsets within the whole request.
 fn found(piece: Piece, part: &Request) -> impl Iterator<Item = Extent> {
     let mut extents = part.extents.iter().peekable();
     let mut all = Vec::new();
@@ -199,7 +199,7 @@ fn found(piece: Piece, part: &Request) -> impl Iterator<Item = Extent> {
     all.into_iter()
 }
 
-/// Puts extents in order and together. What nobody spoke of may have data.
+/// Sorts and merges the extents. Gaps are reported as mapped, because they may hold data.
 fn complete_map(whole: &mut Request) {
     let mut found = std::mem::take(&mut whole.extents);
     found.sort_unstable_by_key(|extent| extent.offset);

@@ -1,19 +1,22 @@
-//! Logical volumes as block devices: tables of parts that lie on other devices, and are exchanged while users read and write.
+//! Logical volumes as block devices. A table maps a volume's segments to other devices, and can be swapped while users read and
+//! write.
 //!
 //! ```text
 //!   user ─▶ Volume: gate ─▶ Table ─▶ linear, striped ─▶ devices that the caller gives: PVs, other volumes
 //!            ▲ suspend, exchange, resume    └────────▶ Copies ─▶ images with the same data: a raid1, or extents that move
 //! ```
 //!
-//! | part | what it is |
+//! | type | purpose |
 //! |---|---|
-//! | [`Table`] | what a volume is made of, and where its bytes are |
-//! | [`Volume`] | the device; its table is another one from one moment to the next |
+//! | [`Table`] | a volume's segments, and where their bytes are stored |
+//! | [`Volume`] | the device, whose table can be swapped atomically |
 //!
-//! Requests that lie in one part go on as they are. Others are split, and joined when all of their pieces are done.
+//! A request within one segment is passed on as it is. Other requests are split, and complete when all their pieces have
+//! finished.
 //!
-//! Invariants: a request sees one table, the old one or the new one, and none of the old one's is under way when the new one counts; a
-//! flush reaches each device that a write of this volume went to since that one was flushed last.
+//! Invariants:
+//! - A request sees exactly one table, and no request on the old table is in flight when the new one takes effect.
+//! - A flush reaches every device that this volume has written to since that device's last flush.
 
 mod anchored;
 mod channel;

@@ -1,11 +1,12 @@
-//! Whether something was written to a device that no flush has covered.
+//! Tracks whether a device has writes that no flush has covered.
 //!
-//! Time is counted in flushes. A write marks the time at which it was done; a flush that ended well covers everything marked up to the
-//! time at which it began. Threads share that, and a write costs two loads where others were marked since the last flush.
+//! Time is counted in flushes. A write records the time at which it finished. A successful flush covers everything recorded up to
+//! the time at which it started. All threads share this state. A write costs only two loads if another write has been recorded
+//! since the last flush.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
-/// See the module.
+/// The unflushed-write state of one device.
 #[derive(Debug)]
 pub(crate) struct Marks {
     now: AtomicU64,
@@ -20,7 +21,7 @@ impl Default for Marks {
 }
 
 impl Marks {
-    /// A write is done, and nobody has heard of that yet.
+    /// Records a finished write. Call this before completing the write.
     pub fn written(&self) {
         let now = self.now.load(SeqCst);
         if self.written.load(SeqCst) < now {
@@ -28,18 +29,18 @@ impl Marks {
         }
     }
 
-    /// Whether a flush has something to do.
+    /// Whether there are unflushed writes.
     pub fn is_due(&self) -> bool {
         self.written.load(SeqCst) > self.flushed.load(SeqCst)
     }
 
-    /// A flush begins, if it has something to do: its time.
+    /// Starts a flush. Returns its start time, or `None` if there is nothing to flush.
     pub fn begin(&self) -> Option<u64> {
         let began = self.now.fetch_add(1, SeqCst);
         self.is_due().then_some(began)
     }
 
-    /// The flush that began then has done its part.
+    /// Records that the flush that started at `began` has succeeded.
     pub fn flushed(&self, began: u64) {
         self.flushed.fetch_max(began, SeqCst);
     }

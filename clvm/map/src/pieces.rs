@@ -1,20 +1,22 @@
-//! Which bytes of a request lie where.
+//! Maps the byte range of a request to the underlying devices.
 
 use block::Op;
 
 use crate::table::{Place, Placed, Table};
 
-/// What of a request goes to one place in one run there. In the request, it may lie in several runs: a stripe's chunks.
+/// The part of a request that is contiguous on one target. Within the request it may consist of several runs, which are the
+/// chunks of a stripe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Piece {
     pub to: To,
-    /// The first byte there.
+    /// The offset on the target.
     pub below: u64,
     pub len: u64,
-    /// The first byte in the request, and how many follow it there.
+    /// The offset of the first run in the request. `first` is its length.
     at: u64,
     first: u64,
-    /// Where the next run begins in the request, the length of each, and from one's begin to the next.
+    /// The offset of the second run in the request. `chunk` is the length of the later runs, and `stride` the distance between
+    /// their starts.
     next: u64,
     chunk: u64,
     stride: u64,
@@ -27,12 +29,12 @@ pub(crate) enum To {
     Zero,
 }
 
-/// Bytes that follow each other both in the request and below.
+/// A range that is contiguous both in the request and on the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Run {
-    /// In the request.
+    /// The offset in the request.
     pub at: u64,
-    /// In the piece.
+    /// The offset in the piece.
     pub within: u64,
     pub len: u64,
 }
@@ -57,13 +59,13 @@ impl Piece {
 }
 
 impl Table {
-    /// The part with that byte.
+    /// Returns the segment that contains `offset`.
     pub(crate) fn part(&self, offset: u64) -> Option<&Placed> {
         let after = self.parts.partition_point(|part| part.start <= offset);
         self.parts.get(after.checked_sub(1)?).filter(|part| offset - part.start < part.bytes)
     }
 
-    /// Where all of the bytes follow each other in one place: the device, and the first byte there.
+    /// Returns the target and the offset on it, if the whole range is contiguous on one target.
     pub(crate) fn one_place(&self, offset: u64, len: u64) -> Option<(To, u64)> {
         let part = self.part(offset)?;
         let within = offset - part.start;
@@ -83,7 +85,7 @@ impl Table {
         }
     }
 
-    /// The pieces of a range that lies in the volume.
+    /// Splits a range into pieces. The range must be within the volume.
     pub(crate) fn pieces(&self, offset: u64, len: u64) -> Vec<Piece> {
         let mut pieces = Vec::new();
         let end = offset + len;
@@ -109,7 +111,8 @@ impl Table {
     }
 }
 
-/// What of the range `from..to` of a striped part is on its stripe `number`; the range begins at `at` of the request.
+/// Returns the piece of the range `from..to` of a striped segment that is on stripe `number`. The range starts at offset `at` in
+/// the request.
 fn stripe_piece(
     chunk: u64,
     stripes: usize,
@@ -140,7 +143,7 @@ fn stripe_piece(
     })
 }
 
-/// Whether an operation changes what the device has.
+/// Whether an operation modifies the device's contents.
 pub(crate) fn changes(op: Op) -> bool {
     matches!(op, Op::Write { .. } | Op::Discard | Op::WriteZeroes { .. })
 }

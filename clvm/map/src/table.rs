@@ -1,4 +1,4 @@
-//! What a volume is made of.
+//! The mapping table of a volume.
 
 use std::sync::Arc;
 
@@ -7,74 +7,74 @@ use thiserror::Error;
 
 use crate::marks::Marks;
 
-/// Parts of one table.
+/// The maximum number of segments in a table.
 pub const PARTS_MAX: usize = 1 << 16;
-/// Devices that a part goes over in turns.
+/// The maximum number of stripes in a segment.
 pub const STRIPES_MAX: usize = 128;
 
-/// Where a run of bytes begins.
+/// A position on a device.
 #[derive(Clone, Debug)]
 pub struct At {
     /// The device.
     pub device: Arc<dyn BlockDevice>,
-    /// Its first byte of the run.
+    /// The byte offset on the device.
     pub offset: u64,
 }
 
-/// How bytes of a volume are made.
+/// How a segment is mapped.
 #[derive(Clone, Debug)]
 pub enum Kind {
-    /// They follow each other on a device.
+    /// Contiguously on one device.
     Linear(At),
-    /// They go over several devices in turns.
+    /// Striped over several devices.
     Striped {
-        /// So many bytes at a time.
+        /// The stripe size.
         chunk_bytes: u64,
-        /// In order.
+        /// The start of each stripe, in order.
         stripes: Vec<At>,
     },
     /// Reads and writes fail.
     Error,
-    /// Zeroes; what is written is gone.
+    /// Reads return zeroes, and writes are discarded.
     Zero,
 }
 
-/// Bytes of a volume that are made alike.
+/// A segment: a range of a volume with one mapping.
 #[derive(Clone, Debug)]
 pub struct Part {
-    /// So many.
+    /// The length.
     pub bytes: u64,
-    /// How.
+    /// The mapping.
     pub kind: Kind,
 }
 
-/// Why there is no such table.
+/// Why a table is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TableError {
-    /// More than [`PARTS_MAX`] parts, more than [`STRIPES_MAX`] stripes, or more bytes than there are numbers for.
+    /// There are more than [`PARTS_MAX`] segments or [`STRIPES_MAX`] stripes, or the size overflows.
     #[error("the table is larger than any volume can be")]
     TooLarge,
-    /// A part ends behind its device.
+    /// A segment extends beyond the end of its device.
     #[error("it needs {needed} bytes of a device that has {there}")]
     Short {
-        /// Up to there.
+        /// The end of the segment on the device.
         needed: u64,
         /// The device's size.
         there: u64,
     },
-    /// A part has no bytes, no stripes, or not a whole number of chunks or blocks.
+    /// A segment is empty, has no stripes, or is not a whole number of chunks or blocks.
     #[error(
         "a part of {bytes} bytes at {start} is no whole number of its stripes' chunks or its devices' blocks"
     )]
     Uneven {
-        /// The part's first byte.
+        /// The segment's offset.
         start: u64,
-        /// Its length.
+        /// The segment's length.
         bytes: u64,
     },
 }
 
-/// Where bytes of a part are; devices by their number in the table.
+/// A segment's mapping, with devices identified by their index in the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Place {
     Linear { lane: usize, offset: u64 },
@@ -94,11 +94,11 @@ pub(crate) struct Placed {
 #[derive(Clone, Debug)]
 pub(crate) struct Below {
     pub device: Arc<dyn BlockDevice>,
-    /// What of it is not flushed.
+    /// Tracks the device's unflushed writes.
     pub marks: Arc<Marks>,
 }
 
-/// See the module. Parts follow each other without gaps.
+/// A volume's mapping table. Its segments follow each other without gaps.
 #[derive(Clone, Debug)]
 pub struct Table {
     pub(crate) parts: Vec<Placed>,
@@ -107,24 +107,24 @@ pub struct Table {
     pub(crate) read_only: bool,
 }
 
-/// The size that a device has, or will have.
+/// Returns the current or pending size of a device.
 pub type Sizes<'a> = dyn Fn(&Arc<dyn BlockDevice>) -> u64 + 'a;
 
-/// Whether two are the same device.
+/// Whether two references point to the same device.
 pub fn is_same(one: &Arc<dyn BlockDevice>, other: &Arc<dyn BlockDevice>) -> bool {
     std::ptr::addr_eq(Arc::as_ptr(one), Arc::as_ptr(other))
 }
 
 impl Table {
-    /// A table of `parts`, in order; `read_only`: nobody writes to the volume, whatever lies below it.
+    /// Creates a table of `parts`, in order. `read_only` refuses writes even if the underlying devices are writable.
     ///
     /// # Errors
-    /// A part does not lie on its devices.
+    /// A segment does not fit its devices.
     pub fn new(parts: &[Part], read_only: bool) -> Result<Table, TableError> {
         Table::with_sizes(parts, read_only, &|device| device.geometry().size_bytes)
     }
 
-    /// The same where devices are about to have other sizes.
+    /// Creates a table for devices whose sizes are about to change.
     ///
     /// # Errors
     /// As in [`Table::new`].
@@ -171,7 +171,7 @@ impl Table {
         })
     }
 
-    /// The number of a device, of which `bytes` are needed from there on.
+    /// Returns the index of a device, and checks that it has `bytes` from the offset in `at`.
     fn lane(&mut self, at: &At, bytes: u64, sizes: &Sizes<'_>) -> Result<usize, TableError> {
         let needed = at.offset.checked_add(bytes).ok_or(TableError::TooLarge)?;
         let there = sizes(&at.device);
@@ -197,7 +197,7 @@ impl Table {
         }
     }
 
-    /// What it can do at present.
+    /// Returns the features that the underlying devices currently support.
     pub(crate) fn features(&self) -> Features {
         let all: Vec<Features> = self.below.iter().map(|below| below.device.features()).collect();
         let any = |has: fn(&Features) -> bool| all.iter().any(has);
@@ -211,7 +211,7 @@ impl Table {
         }
     }
 
-    /// Whether requests would go the same ways.
+    /// Whether both tables map all requests identically.
     pub fn is_same(&self, other: &Table) -> bool {
         let devices = |table: &Table| table.below.len();
         let mut pairs = self.below.iter().zip(&other.below);
@@ -221,12 +221,12 @@ impl Table {
             && pairs.all(|(one, other)| is_same(&one.device, &other.device))
     }
 
-    /// Its size.
+    /// Returns the volume's size.
     pub fn size_bytes(&self) -> u64 {
         self.geometry.size_bytes
     }
 
-    /// The devices that it lies on.
+    /// Returns the underlying devices.
     pub fn devices(&self) -> impl Iterator<Item = &Arc<dyn BlockDevice>> {
         self.below.iter().map(|below| &below.device)
     }

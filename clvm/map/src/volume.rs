@@ -1,4 +1,4 @@
-//! The device: a table behind a gate.
+//! The volume device: a table behind an I/O gate.
 
 use std::fmt;
 use std::rc::Rc;
@@ -14,28 +14,28 @@ use crate::channel::{Current, TableChannel};
 use crate::guard::Guard;
 use crate::table::{Table, is_same};
 
-/// Why a volume cannot have another table while it is in use.
+/// Why a volume that is in use cannot switch to a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Misfit {
-    /// Its users write blocks that the new devices do not take.
+    /// The new devices have a larger logical block size than the volume's users rely on.
     #[error("its users write blocks of {now} bytes, and the new devices take {next} at least")]
     Blocks {
-        /// At present.
+        /// The current block size.
         now: u32,
-        /// Then.
+        /// The new block size.
         next: u32,
     },
 }
 
-/// See the module.
+/// A block device whose table can be swapped while it is in use.
 ///
-/// Its table is exchanged in four steps: [`Volume::suspend`], a flush of what [`Volume::leaving`] names, [`Volume::exchange`],
-/// [`Volume::resume`]. Of volumes that lie on each other, the upper ones are suspended first.
+/// A swap has four steps: [`Volume::suspend`], a flush of the devices that [`Volume::leaving`] returns, [`Volume::exchange`] and
+/// [`Volume::resume`]. Stacked volumes are suspended from the top down.
 pub struct Volume {
     gate: Arc<Gate>,
     gated: Gated,
     parts: Arc<Parts>,
-    /// How often it was suspended: the gate wants an epoch.
+    /// The gate's epoch, which is incremented on each state change.
     turns: Mutex<u64>,
 }
 
@@ -46,7 +46,7 @@ impl fmt::Debug for Volume {
 }
 
 impl Volume {
-    /// A volume with this table.
+    /// Creates a volume with this table.
     pub fn new(table: Table) -> Arc<Volume> {
         let parts = Arc::new(Parts { current: Arc::new(Current::new(table)), watchers: Watchers::default() });
         let gate = Arc::new(Gate::new(FencedReads::Refused));
@@ -54,18 +54,19 @@ impl Volume {
         Arc::new(Volume { gate, gated, parts, turns: Mutex::default() })
     }
 
-    /// From now on requests wait; `settled` is called once none is under way that came before. On any thread.
+    /// Queues all new requests. `settled` is called, on any thread, once the earlier requests have drained.
     pub fn suspend(&self, settled: impl FnOnce() + Send + 'static) {
         self.turn(|epoch| GateState::Frozen { epoch });
         self.gate.when_settled(settled);
     }
 
-    /// Those who wait go on, and all others.
+    /// Resumes the queued requests and admits new ones.
     pub fn resume(&self) {
         self.turn(|epoch| GateState::Open { epoch });
     }
 
-    /// Whoever has it open is refused from now on, for good. Others may use what it lies on once `settled` is called: nothing is under way then.
+    /// Permanently fails all requests on the open handles. Once `settled` is called, no I/O is in flight, and others may use the
+    /// underlying devices.
     pub fn fence(&self, settled: impl FnOnce() + Send + 'static) {
         self.turn(|epoch| GateState::Fenced { epoch });
         self.gate.when_settled(settled);
@@ -78,16 +79,16 @@ impl Volume {
         debug_assert!(moved, "epochs only grow");
     }
 
-    /// Whether users could go on with that table.
+    /// Checks that the current users could continue with `table`.
     ///
     /// # Errors
-    /// They could not.
+    /// The table needs a larger block size.
     pub fn check(&self, table: &Table) -> Result<(), Misfit> {
         let (now, next) = (self.geometry().logical_block_bytes, table.geometry.logical_block_bytes);
         if next > now { Err(Misfit::Blocks { now, next }) } else { Ok(()) }
     }
 
-    /// The devices that it would leave for that table, and that have something of it which is not flushed.
+    /// Returns the devices that `table` no longer uses and that still have unflushed writes from this volume.
     pub fn leaving(&self, table: &Table) -> Vec<Arc<dyn BlockDevice>> {
         let now = self.parts.current.table();
         let leaves = |below: &&crate::table::Below| {
@@ -96,7 +97,7 @@ impl Volume {
         now.below.iter().filter(leaves).map(|below| Arc::clone(&below.device)).collect()
     }
 
-    /// Gives a suspended volume another table. Watchers hear of another size.
+    /// Swaps the table of a suspended volume. Watchers are notified of a size change.
     pub fn exchange(&self, mut table: Table) {
         let now = self.parts.current.table();
         for below in &mut table.below {
@@ -111,23 +112,24 @@ impl Volume {
         }
     }
 
-    /// Has somebody asked before each change, whatever the table is. That holds of all changes where the volume is suspended meanwhile.
-    /// A guard that goes has to call who waits for it.
+    /// Sets a guard that is consulted before each write, whichever table is in use. It is certain to see all writes only if the
+    /// volume is suspended during this call. A guard that is removed must wake its waiters.
     pub fn set_guard(&self, guard: Option<Arc<dyn Guard>>) {
         self.parts.current.set_guard(guard);
     }
 
-    /// The volume without its gate, for a guard to read what a change waits for: a suspension waits for that change.
+    /// Returns the volume without its gate. A guard uses it to read the data that a write is waiting for, because a suspension
+    /// waits for that write.
     pub fn ungated(&self) -> Arc<dyn BlockDevice> {
         Arc::clone(&self.parts) as Arc<dyn BlockDevice>
     }
 
-    /// Whether somebody has it open.
+    /// Whether the volume is open.
     pub fn is_open(&self) -> bool {
         Arc::strong_count(&self.parts.current) > 1
     }
 
-    /// What it is made of.
+    /// Returns the current table.
     pub fn table(&self) -> Arc<Table> {
         self.parts.current.table()
     }
@@ -159,7 +161,7 @@ impl BlockDevice for Volume {
     }
 }
 
-/// What is behind the gate.
+/// The device behind the gate.
 #[derive(Debug)]
 struct Parts {
     current: Arc<Current>,

@@ -1,4 +1,4 @@
-//! How long a group of 10,000 LVs takes: `cargo run --release -p plinth-clvm-metadata --example rates`.
+//! Benchmarks a VG with 10,000 LVs: `cargo run --release -p plinth-clvm-metadata --example rates`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use base::random::SeededRandom;
@@ -10,7 +10,7 @@ use plinth_clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 
 const LVS: u32 = 10_000;
 const ROUNDS: u32 = 100;
-/// Room for the group without an LV.
+/// The metadata of the VG without any LVs.
 const EMPTY: &str = r#"
 contents = "Text Format Volume Group" version = 1
 vg { id = "TukB9s-bXgS-8ZzR-2Jhq-fjeS-kPYr-lG0XrO" seqno = 1 extent_size = 8192
@@ -31,13 +31,13 @@ fn group() -> VolumeGroup {
     group
 }
 
-/// Nanoseconds that this thread has had a processor: others use the machine, too.
+/// Returns this thread's CPU time in nanoseconds, which excludes other load on the host.
 fn spent() -> u64 {
     let times = std::fs::read_to_string("/proc/thread-self/schedstat").expect("a kernel that counts");
     times.split(' ').next().and_then(|spent| spent.parse().ok()).expect("a number")
 }
 
-/// The mean of some rounds: the kernel counts in ticks.
+/// Prints the mean of several rounds, because the kernel accounts CPU time in ticks.
 fn measure<T>(what: &str, mut run: impl FnMut() -> T) {
     let mut sum = 0;
     for _ in 0..ROUNDS {

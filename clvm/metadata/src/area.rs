@@ -1,13 +1,13 @@
-//! A metadata area: a header of one sector, and a ring of texts after it.
+//! A metadata area: a one-sector header, followed by a ring buffer of metadata texts.
 //!
 //! ```text
 //!   0          512                                                     size
 //!   | header | ... | the committed text | the next one ...  (goes on at 512)
 //! ```
 //!
-//! The header says where the committed text is, and the precommitted one while a commit goes on. It is a sector, so that it is
-//! there as a whole or not at all. A new text begins at the first sector after the committed one: both are there until the header
-//! has changed. That holds for texts up to [`text_bytes_max`].
+//! The header points to the committed text and, during a commit, to the precommitted text. It is one sector, so it is written
+//! atomically. A new text starts at the first sector after the committed one, so both exist until the header changes. This works
+//! for texts up to [`text_bytes_max`].
 
 use std::ops::Range;
 
@@ -22,72 +22,72 @@ const MAGIC: &[u8; 16] = b" LVM2 x[5A%r0N*>";
 const VERSION: u32 = 1;
 const SLOTS_AT: usize = 40;
 const SLOT_BYTES: usize = 24;
-/// Of the committed text's place: this area is not in use (`--metadataignore`).
+/// A flag in the committed text's slot: this area is ignored (`--metadataignore`).
 const IGNORED: u32 = 1;
-/// Larger texts are refused, whatever an area has room for: some 200,000 LVs.
+/// The maximum size of a text, even in a larger area. It is enough for about 200,000 LVs.
 pub const TEXT_BYTES_MAX: u64 = 64 << 20;
 
-/// Where a text is, from the start of the area, and its checksum; with the NUL at its end.
+/// The location and checksum of a text, including its trailing NUL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// Where it begins.
+    /// The offset from the start of the area.
     pub offset: u64,
-    /// Its length.
+    /// The length.
     pub bytes: u64,
-    /// Of all of it.
+    /// The checksum of the whole text.
     pub checksum: u32,
 }
 
-/// See the module.
+/// The header of a metadata area.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AreaHeader {
-    /// What counts.
+    /// The current text.
     pub committed: Option<Place>,
-    /// What is about to.
+    /// The text of a commit in progress.
     pub precommitted: Option<Place>,
-    /// The area is not in use.
+    /// The area is ignored.
     pub is_ignored: bool,
 }
 
 /// Why an area or a text cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum AreaError {
-    /// A field of the header is not what it has to be.
+    /// A header field has the wrong value.
     #[error("the header says {what} {found:#x}, expected {expected:#x}")]
     Header {
-        /// Which one.
+        /// The name of the field.
         what: &'static str,
-        /// What it says.
+        /// The actual value.
         found: u64,
-        /// What would be right.
+        /// The expected value.
         expected: u64,
     },
-    /// No text can be there.
+    /// The text's location is outside the ring buffer.
     #[error("a text of {} bytes at {} is not within the ring of {ring} bytes at {SECTOR_BYTES}", place.bytes, place.offset)]
     Outside {
-        /// What the header says.
+        /// The location from the header.
         place: Place,
-        /// Room that there is.
+        /// The size of the ring buffer.
         ring: u64,
     },
-    /// The text was overwritten, or not written whole.
+    /// The text was overwritten or only partly written.
     #[error("the text at {} has checksum {found:#x}, expected {:#x}", place.offset, place.checksum)]
     Text {
-        /// What the header says.
+        /// The location and checksum from the header.
         place: Place,
-        /// That of what is there.
+        /// The checksum of the data on disk.
         found: u32,
     },
 }
 
-/// The most bytes that a text may have in an area of that size, so that the next one never meets it.
+/// Returns the maximum size of a text in an area of this size, such that the next text never overlaps it.
 pub fn text_bytes_max(area_bytes: u64) -> u64 {
     let half = area_bytes.saturating_sub(SECTOR_BYTES) / 2;
     half.saturating_sub(SECTOR_BYTES).min(TEXT_BYTES_MAX)
 }
 
 impl AreaHeader {
-    /// Reads that of `area`.
+    /// Decodes and validates the header of `area`.
     pub fn decode(bytes: &Sector, area: &Area) -> Result<AreaHeader, AreaError> {
         let magic = u64::from(array_at(bytes, 4) == *MAGIC);
         for (what, found, expected) in [
@@ -105,7 +105,7 @@ impl AreaHeader {
         Ok(AreaHeader { committed: slot(bytes, 0), precommitted: slot(bytes, 1), is_ignored })
     }
 
-    /// The sector that says this of `area`.
+    /// Encodes this header for `area`.
     pub fn encode(&self, area: &Area) -> Sector {
         let mut bytes = [0; SECTOR_BYTES as usize];
         put(&mut bytes, 4, MAGIC);
@@ -134,7 +134,8 @@ fn slot(bytes: &Sector, number: usize) -> Option<Place> {
 }
 
 impl Place {
-    /// Where the text is on the device: a second part where it goes on at the ring's start, or an empty one.
+    /// Returns the text's byte ranges on the device. The second range is empty unless the text wraps around to the start of the
+    /// ring.
     pub fn parts(&self, area: &Area) -> Result<[Range<u64>; 2], AreaError> {
         let ring = area.bytes.saturating_sub(SECTOR_BYTES);
         let is_inside = (SECTOR_BYTES..area.bytes).contains(&self.offset);
@@ -146,7 +147,7 @@ impl Place {
         Ok([start..start + first, again..again + (self.bytes - first)])
     }
 
-    /// The text, if `bytes` are what was written there; without its NUL.
+    /// Verifies `bytes` against the length and checksum, and returns the text without its NUL.
     pub fn check<'b>(&self, bytes: &'b [u8]) -> Result<&'b [u8], AreaError> {
         let found = checksum(bytes);
         if found != self.checksum || bytes.len() as u64 != self.bytes {
@@ -155,7 +156,7 @@ impl Place {
         Ok(bytes.strip_suffix(&[0]).unwrap_or(bytes))
     }
 
-    /// Where a text goes in `area` so that the one at `before` stays as it is.
+    /// Places a new text in `area` after the text at `before`, so that the old text stays intact.
     pub(crate) fn after(before: Option<Place>, area: &Area, (bytes, checksum): (u64, u32)) -> Place {
         let offset = before.map_or(SECTOR_BYTES, |before| {
             let end = before.offset + before.bytes;
@@ -166,7 +167,7 @@ impl Place {
         Place { offset, bytes, checksum }
     }
 
-    /// Whether two texts have a sector in common.
+    /// Whether two texts share a sector.
     pub(crate) fn meets(&self, other: &Place, area: &Area) -> bool {
         let sectors = |place: &Place| {
             let parts = place.parts(area).unwrap_or([0..u64::MAX, 0..0]);

@@ -1,18 +1,19 @@
-//! Bringing a new text to the metadata areas of a group, so that the power may go at any moment.
+//! Writes new metadata to all metadata areas of a VG, safely against a power failure at any point.
 //!
 //! ```text
 //!   texts, beside those that count ─▶ flush ─▶ headers that name both ─▶ flush ─▶ headers that name the new one ─▶ flush
 //! ```
 //!
-//! A header is one sector, and until its last write it names the text that was there before, which nothing overwrites. So each area
-//! has the old text or the new one, whole, whatever of the writes since the last flush is on the medium. The group has the new one as
-//! soon as one area does ([`crate::survey`]). The label is not written at all: there is nothing new to say in it, and a PV without its
-//! label is lost.
+//! A header is one sector. Until its last write, it points to the old text, which is never overwritten. Each area therefore holds
+//! a complete old or new text, whichever of the unflushed writes reached stable storage. The change takes effect as soon as one
+//! area has the new text ([`crate::survey`]). The label is never written: nothing in it changes, and a PV without its label is
+//! lost.
 //!
-//! **Removing always fits.** lvm2 refuses a text that is larger than half of the area, also where it became smaller: a full group
-//! cannot be emptied. Here a text gives up its remarks first ([`text_for`]): who wrote it and why, which other programs always write. So
-//! a group without an LV, a PV or a tag is smaller than the one before, and fits where that one did. Texts of lvm2 before 2.02.178 may
-//! be larger than half; a smaller one is taken as long as both have room. From [`FILL_WARNING_PERCENT`] on a warning is due.
+//! **A removal always fits.** lvm2 refuses a text that is larger than half of the area even if it has shrunk, so a full VG cannot
+//! be emptied. Here, a text first drops its remarks ([`text_for`]), which say who wrote it and why, and which other programs
+//! always write. A VG with one LV, PV or tag fewer is thus smaller than before, and fits wherever the old text did. Texts from
+//! lvm2 before 2.02.178 may be larger than half of the area. A smaller text is then accepted as long as both fit. A warning is
+//! due from [`FILL_WARNING_PERCENT`] on.
 
 use std::sync::Arc;
 
@@ -24,90 +25,90 @@ use crate::text::Form;
 use crate::vg::Made;
 use crate::{SECTOR_BYTES, VolumeGroup, checksum};
 
-/// Of the room that an area has for a text, that much may be used before somebody is told.
+/// The percentage of an area's text capacity at which the user is warned.
 pub const FILL_WARNING_PERCENT: u64 = 80;
-/// Areas that one commit writes.
+/// The maximum number of areas that one commit writes.
 pub const TARGETS_MAX: usize = 4096;
 
-/// A metadata area that gets the text.
+/// A metadata area to write to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// The caller's number of the device.
+    /// The caller's index of the device.
     pub device: usize,
-    /// Where it is there.
+    /// The area's location on the device.
     pub area: Area,
-    /// The text that counts until the new one does.
+    /// The old text, which must stay intact until the new one is committed.
     pub kept: Option<Place>,
 }
 
-/// Why a text is not written.
+/// Why a text cannot be committed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Refused {
-    /// It is too large.
+    /// The text is too large.
     #[error("the metadata need {bytes} bytes, and a metadata area of {area_bytes} bytes has room for {most}")]
     TooLarge {
-        /// The text's.
+        /// The size of the text.
         bytes: u64,
-        /// The area's.
+        /// The size of the area.
         area_bytes: u64,
-        /// What would fit.
+        /// The largest text that would fit.
         most: u64,
     },
-    /// No PV of the group that is there has a metadata area in use.
+    /// None of the VG's present PVs has a metadata area in use.
     #[error("no metadata area is there to write to")]
     NoArea,
-    /// There are more than anybody has.
+    /// There are more areas than are supported.
     #[error(
         "{0} metadata areas are in use, and {TARGETS_MAX} can be written; use vgchange --vgmetadatacopies"
     )]
     Areas(usize),
 }
 
-/// A write.
+/// A write for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// Where.
+    /// The index of the device.
     pub device: usize,
-    /// From the start of the device; a multiple of 512.
+    /// The offset on the device, a multiple of 512.
     pub offset: u64,
-    /// Whole sectors.
+    /// The data, in whole sectors.
     pub bytes: Arc<[u8]>,
 }
 
-/// How far a commit is.
+/// The phases of a commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    /// The new texts.
+    /// Write the new texts.
     Texts,
-    /// Headers that name both.
+    /// Write headers that point to both texts.
     Precommit,
-    /// Headers that name the new one.
+    /// Write headers that point only to the new text.
     Commit,
     /// Nothing is left to do.
     Done,
 }
 
-/// See the module. Whoever drives it does the writes of a step, in any order or at a time, flushes each device that they went to, and
-/// asks for the next step.
+/// The state machine of a commit. The caller performs the writes of a step in any order or concurrently, flushes each device that
+/// it wrote to, and then requests the next step.
 #[derive(Clone, Debug)]
 pub struct Commit {
-    /// With its NUL, and more of them up to the end of a sector.
+    /// The new text, with its NUL and padded with NULs to a sector boundary.
     text: Arc<[u8]>,
     targets: Vec<(Target, Place)>,
     phase: Phase,
 }
 
-/// How full the fullest of the areas gets with a text of so many bytes, in percent of what fits.
+/// Returns how full a text of `bytes` would make the smallest area, as a percentage of its capacity.
 pub fn fill_percent(bytes: u64, targets: &[Target]) -> u64 {
     let percent =
         |target: &Target| (bytes * 100).checked_div(text_bytes_max(target.area.bytes)).unwrap_or(u64::MAX);
     targets.iter().map(percent).max().unwrap_or(0)
 }
 
-/// The text of a group for these areas: without remarks where it does not fit otherwise.
+/// Formats a VG's metadata for these areas. The remarks are omitted if it would not fit otherwise.
 pub fn text_for(group: &VolumeGroup, made: &Made, targets: &[Target]) -> String {
     let text = group.print(made, Form::Disk);
-    // It ends with a NUL.
+    // Add one for the trailing NUL.
     if fill_percent(text.len() as u64 + 1, targets) < 100 {
         text
     } else {
@@ -116,10 +117,10 @@ pub fn text_for(group: &VolumeGroup, made: &Made, targets: &[Target]) -> String 
 }
 
 impl Commit {
-    /// Brings `text` to all of `targets`.
+    /// Plans the commit of `text` to all `targets`.
     ///
     /// # Errors
-    /// It does not fit into one of them, or there is none.
+    /// The text does not fit in one of the areas, or there are no areas.
     pub fn new(text: &str, targets: Vec<Target>) -> Result<Commit, Refused> {
         if targets.is_empty() {
             return Err(Refused::NoArea);
@@ -147,12 +148,12 @@ impl Commit {
         Ok(Commit { text: sectors, targets, phase: Phase::Texts })
     }
 
-    /// How far it is: what the next step begins.
+    /// Returns the phase that the next step will start.
     pub fn phase(&self) -> Phase {
         self.phase
     }
 
-    /// The next writes; all of those before are on their media. Empty when all is done.
+    /// Returns the next writes, or none if the commit is complete. All earlier writes must be on stable storage.
     pub fn next_step(&mut self) -> Vec<Write> {
         let phase = self.phase;
         self.phase = match phase {
@@ -168,17 +169,17 @@ impl Commit {
         }
     }
 
-    /// A device did not take a write, or did not flush. Its areas are left as they are, and the commit goes on without them.
+    /// Drops a device whose write or flush failed. The commit continues without its areas, which are left as they are.
     ///
     /// # Errors
-    /// No other area is left.
+    /// No other area remains.
     pub fn lose(&mut self, device: usize) -> Result<(), Refused> {
         self.targets.retain(|(target, _)| target.device != device);
         if self.targets.is_empty() { Err(Refused::NoArea) } else { Ok(()) }
     }
 
-    /// Gives up: the writes after which no header names the new text. `None` where it is too late for that, since some area may have
-    /// committed it.
+    /// Aborts the commit. Returns the writes after which no header points to the new text, or `None` if it is too late because an
+    /// area may have committed it.
     pub fn revert(mut self) -> Option<Vec<Write>> {
         let phase = std::mem::replace(&mut self.phase, Phase::Done);
         match phase {
@@ -189,7 +190,7 @@ impl Commit {
     }
 
     fn texts(&self) -> Vec<Write> {
-        // Most areas have the text at the same place, and share its bytes.
+        // Most areas have the text at the same offset, so their writes share one buffer.
         let mut shared: Vec<(usize, [Arc<[u8]>; 2])> = Vec::new();
         let mut writes = Vec::new();
         for (target, place) in &self.targets {
@@ -226,9 +227,10 @@ fn header(target: &Target, header: AreaHeader) -> Write {
     Write { device: target.device, offset: target.area.offset, bytes }
 }
 
-/// Empties metadata areas: of a PV that is new or has left its group, or of all PVs of a group that goes.
+/// Returns the writes that empty metadata areas: those of a PV that is new or has left its VG, or those of all PVs of a removed
+/// VG.
 ///
-/// The group is there until the last of its areas is empty.
+/// The VG exists until the last of its areas is empty.
 pub fn wipe(targets: &[Target]) -> Vec<Write> {
     targets.iter().map(|target| header(target, AreaHeader::default())).collect()
 }

@@ -1,4 +1,4 @@
-//! For tests/fuzz: a disk whose bytes anybody could have written.
+//! The fuzz target (tests/fuzz) for disks with arbitrary contents.
 
 use std::sync::Arc;
 
@@ -10,14 +10,14 @@ use crate::survey::{Survey, targets};
 use crate::text::{Form, Section, agrees};
 use crate::{SECTOR_BYTES, Uuid, VolumeGroup, checksum};
 
-/// Lines that are read both ways.
+/// The number of lines on which the fast parser is compared with the grammar.
 const LINES_MAX: usize = 200;
 const AREA: Area = Area { offset: 4096, bytes: 64 * SECTOR_BYTES };
 
-/// Reads `input` as a text; as that of a metadata area whose checksums are right; and as a whole disk.
+/// Parses `input` as a text, as the text in a metadata area with valid checksums, and as a whole disk.
 ///
 /// # Panics
-/// Something read was not the same when it was written and read again.
+/// A parsed value changed when it was written and read again.
 pub fn fuzz(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     for start in [0].into_iter().chain(text.match_indices('\n').map(|(at, _)| at + 1)).take(LINES_MAX) {
@@ -39,7 +39,7 @@ pub fn fuzz(input: &[u8]) {
     let Some(first) = survey.groups.first() else { return };
     let mut next = first.group.clone();
     next.seqno = next.seqno.wrapping_add(1);
-    // What is not visible is written last.
+    // Normalize the order with a round trip, because hidden LVs are written last.
     let Ok((next, _)) = VolumeGroup::parse(&next.print(&first.made, Form::Disk)) else { return };
     let targets = targets(&next, &found);
     let Ok(mut commit) = Commit::new(&text_for(&next, &first.made, &targets), targets) else { return };
@@ -61,7 +61,7 @@ fn scan(disk: &[u8]) -> Option<FoundPv> {
     scan.finish().ok()
 }
 
-/// A PV with a text at a place that the first byte chooses, and checksums that are right.
+/// Builds a PV with valid checksums. The first input byte selects the text's offset.
 fn sealed(input: &[u8]) -> Vec<u8> {
     let mut disk = vec![0; AREA.end() as usize];
     let (sector, text) =
@@ -75,7 +75,7 @@ fn sealed(input: &[u8]) -> Vec<u8> {
         disk[part.start as usize..part.end as usize].copy_from_slice(now);
         rest = later;
     }
-    // A PV of the group, if the text has any.
+    // Use the UUID of a PV in the text, if it has any.
     let uuid = VolumeGroup::parse(&String::from_utf8_lossy(&text[..text.len() - 1]));
     let uuid = uuid.ok().and_then(|(group, _)| group.pvs.first().map(|pv| pv.uuid)).unwrap_or(Uuid::NONE);
     let label = Label {

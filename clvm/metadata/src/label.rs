@@ -13,17 +13,17 @@ use crate::crc::checksum;
 use crate::uuid::{Uuid, UuidError};
 use crate::{SECTOR_BYTES, Sector};
 
-/// Sectors at the start of a device that may have the label.
+/// The number of sectors at the start of a device that may hold the label.
 pub const LABEL_SECTORS_MAX: u64 = 4;
-/// Metadata areas of one PV.
+/// The maximum number of metadata areas on a PV.
 pub const METADATA_AREAS_MAX: usize = 2;
-/// Data areas, or bootloader areas, of one PV.
+/// The maximum number of data areas, and of bootloader areas, on a PV.
 pub const DATA_AREAS_MAX: usize = 8;
-/// Bytes of a metadata area, at least.
+/// The minimum size of a new metadata area.
 pub const METADATA_BYTES_MIN: u64 = 32 << 10;
-/// Where the first metadata area begins.
+/// The offset of the first metadata area.
 const AREAS_AT: u64 = 4096;
-/// Of the extension: the PV is in a VG.
+/// An extension flag: the PV belongs to a VG.
 const USED: u32 = 1;
 const ID: &[u8; 8] = b"LABELONE";
 const TYPE: &[u8; 8] = b"LVM2 001";
@@ -31,56 +31,56 @@ const CHECKSUM_AT: usize = 16;
 const HEADER_BYTES: usize = 32;
 const EXTENSION_VERSION: u32 = 2;
 
-/// A part of a device, in bytes.
+/// A byte range of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Area {
-    /// Where it begins.
+    /// The start.
     pub offset: u64,
-    /// Its size; a data area of 0 bytes goes to the end of the device.
+    /// The size. A data area of size 0 extends to the end of the device.
     pub bytes: u64,
 }
 
 impl Area {
-    /// Where it ends.
+    /// Returns the end offset.
     pub fn end(&self) -> u64 {
         self.offset.saturating_add(self.bytes)
     }
 }
 
-/// See the module.
+/// The label of a PV.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Label {
-    /// The sector it is in.
+    /// The sector that holds the label.
     pub sector: u64,
-    /// The name of the PV.
+    /// The PV's UUID.
     pub uuid: Uuid,
     /// The size of the device when the label was written.
     pub device_bytes: u64,
-    /// Where extents are.
+    /// The data areas, which hold the extents.
     pub data: Vec<Area>,
-    /// Where metadata are.
+    /// The metadata areas.
     pub metadata: Vec<Area>,
-    /// Without one, the label was written before lvm2 2.02.99.
+    /// The header extension. Labels written before lvm2 2.02.99 have none.
     pub extension: Option<Extension>,
 }
 
-/// What later versions of lvm2 added.
+/// The fields that later versions of lvm2 added to the label.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Extension {
-    /// 1 or 2.
+    /// The extension's version, 1 or 2.
     pub version: u32,
-    /// See [`Label::is_used`]; others are kept.
+    /// The flags; see [`Label::is_used`]. Unknown flags are preserved.
     pub flags: u32,
-    /// Room for a bootloader.
+    /// The areas reserved for a bootloader.
     pub bootloader: Vec<Area>,
 }
 
-/// How a new PV is divided, as `pvcreate` is asked.
+/// The layout of a new PV, from the options of `pvcreate`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// `--metadatasize`: of each metadata area, at least.
+    /// `--metadatasize`: the minimum size of each metadata area.
     pub metadata_bytes: u64,
-    /// `--metadatacopies`: metadata areas, one at the start and one at the end.
+    /// `--metadatacopies`: the number of metadata areas. The first is at the start of the device, and the second at the end.
     pub copies: usize,
     /// `--dataalignment`
     pub alignment: u64,
@@ -91,7 +91,7 @@ pub struct Plan {
 }
 
 impl Default for Plan {
-    /// Extents begin at 1 MiB, and all before that is for metadata.
+    /// Extents start at 1 MiB, and the space before them is used for metadata.
     fn default() -> Plan {
         let (alignment, bootloader_bytes) = (1 << 20, 0);
         Plan {
@@ -104,82 +104,82 @@ impl Default for Plan {
     }
 }
 
-/// Why no PV can be made.
+/// Why a PV cannot be laid out.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum PlanError {
-    /// There is no room for data.
+    /// The device has no space left for data.
     #[error("a device of {found} bytes is too small: {least} are needed before there is room for data")]
     DeviceSize {
-        /// That of the device.
+        /// The size of the device.
         found: u64,
-        /// What the areas need.
+        /// The size that the other areas need.
         least: u64,
     },
-    /// No group fits there.
+    /// The metadata area is too small for a VG.
     #[error("a metadata area of {0} bytes is too small: {METADATA_BYTES_MIN} are the least")]
     MetadataSize(u64),
-    /// There is one at the start and one at the end.
+    /// Too many metadata areas: only one at the start and one at the end are possible.
     #[error("{0} metadata areas: {METADATA_AREAS_MAX} are the most")]
     Copies(usize),
-    /// Everything is in sectors.
+    /// The alignment is not a whole number of sectors.
     #[error("an alignment of {0} bytes, and it is a multiple of {SECTOR_BYTES}")]
     Alignment(u64),
 }
 
-/// Why there is no label.
+/// Why a device has no valid label.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum LabelError {
-    /// Nothing looks like one.
+    /// No sector looks like a label.
     #[error("no LVM2 label in the first {LABEL_SECTORS_MAX} sectors")]
     None,
-    /// It was written for another sector, or parts of it are from another time.
+    /// The label was written for another sector, or is torn or corrupt.
     #[error("the label in sector {sector} says {what} {found:#x}, expected {expected:#x}")]
     Mismatch {
-        /// Where the label is.
+        /// The sector that holds the label.
         sector: u64,
-        /// Which field.
+        /// The name of the field.
         what: &'static str,
-        /// What it says.
+        /// The actual value.
         found: u64,
-        /// What would be right.
+        /// The expected value.
         expected: u64,
     },
-    /// The PV has no name.
+    /// The PV's UUID is invalid.
     #[error("the label in sector {sector} has no PV UUID: {why}")]
     Uuid {
-        /// Where the label is.
+        /// The sector that holds the label.
         sector: u64,
-        /// What is there.
+        /// What is wrong with the UUID.
         why: UuidError,
     },
-    /// A list of areas has no end, or more than there can be.
+    /// A list of areas is unterminated or too long.
     #[error("the label in sector {sector} has more than {most} {what} areas")]
     Areas {
-        /// Where the label is.
+        /// The sector that holds the label.
         sector: u64,
-        /// Of which kind.
+        /// The kind of area.
         what: &'static str,
-        /// So many could be.
+        /// The maximum number.
         most: usize,
     },
-    /// No metadata can be there.
+    /// A metadata area has an invalid offset or size.
     #[error(
         "the label in sector {sector} has a metadata area of {} bytes at {}; it begins at a sector after the labels and has 3 sectors or more",
         area.bytes, area.offset
     )]
     Misplaced {
-        /// Where the label is.
+        /// The sector that holds the label.
         sector: u64,
-        /// What it says.
+        /// The invalid area.
         area: Area,
     },
 }
 
 impl Label {
-    /// That of a new PV.
+    /// Lays out the label of a new PV.
     ///
     /// # Errors
-    /// The device is too small for that, or the plan is none.
+    /// The device is too small, or the plan is invalid.
     pub fn plan(uuid: Uuid, device_bytes: u64, plan: &Plan) -> Result<Label, PlanError> {
         let Plan { metadata_bytes, copies, alignment, alignment_offset, bootloader_bytes } = *plan;
         if alignment == 0
@@ -220,10 +220,10 @@ impl Label {
         Ok(Label { sector: 1, uuid, device_bytes, data, metadata, extension })
     }
 
-    /// The same on a device of another size: a second metadata area goes with the end.
+    /// Returns this label for a new device size. A second metadata area moves to the new end.
     ///
     /// # Errors
-    /// That leaves no room for data.
+    /// No space would be left for data.
     pub fn resized(&self, device_bytes: u64) -> Result<Label, PlanError> {
         let (mut label, start) = (Label { device_bytes, ..self.clone() }, self.data_area().offset);
         let last = label.metadata.iter_mut().find(|area| area.offset > start);
@@ -241,7 +241,7 @@ impl Label {
         Ok(label)
     }
 
-    /// Where data may be: up to the second metadata area, or the end of the device.
+    /// Returns the space for extents, which ends at the second metadata area or at the end of the device.
     pub fn data_area(&self) -> Area {
         let offset = self.data.first().map_or(0, |area| area.offset);
         let after = self.metadata.iter().map(|area| area.offset).filter(|&start| start > offset).min();
@@ -251,7 +251,7 @@ impl Label {
     /// Looks for the label in the first sectors of a device.
     ///
     /// # Errors
-    /// Of several damaged labels, the first one's.
+    /// There is no valid label. If several are corrupt, the error describes the first.
     pub fn find(start: &[u8]) -> Result<Label, LabelError> {
         let mut said = LabelError::None;
         let sectors = start.as_chunks::<{ SECTOR_BYTES as usize }>().0;
@@ -265,7 +265,7 @@ impl Label {
         Err(said)
     }
 
-    /// Reads the one in sector `number`.
+    /// Decodes the label in sector `number`.
     pub fn decode(bytes: &Sector, number: u64) -> Result<Label, LabelError> {
         if array_at(bytes, 0) != *ID || array_at(bytes, 24) != *TYPE {
             return Err(LabelError::None);
@@ -304,7 +304,7 @@ impl Label {
         Ok(Label { sector: number, uuid, device_bytes, data, metadata, extension })
     }
 
-    /// The sector that says this. Areas beyond the limits are left out.
+    /// Encodes the label. Areas beyond the limits are omitted.
     pub fn encode(&self) -> Sector {
         let mut bytes = [0; SECTOR_BYTES as usize];
         put(&mut bytes, 0, ID);
@@ -325,12 +325,13 @@ impl Label {
         bytes
     }
 
-    /// Whether the PV is in a VG, also where its metadata cannot be found; `None` where nobody wrote that down.
+    /// Whether the PV belongs to a VG, even if its metadata cannot be found. Returns `None` if the label is too old to record
+    /// that.
     pub fn is_used(&self) -> Option<bool> {
         self.extension.as_ref().filter(|e| e.version >= EXTENSION_VERSION).map(|e| e.flags & USED != 0)
     }
 
-    /// The same label, which says so.
+    /// Returns this label with its in-use flag set to `is_used`.
     #[must_use]
     pub fn used(mut self, is_used: bool) -> Label {
         let extension =
@@ -341,7 +342,7 @@ impl Label {
     }
 }
 
-/// The first sector and a text of two sectors is the least that could be of use.
+/// Whether a metadata area is plausible. The smallest useful one has a header and two sectors of text.
 fn can_be_metadata(area: &Area) -> bool {
     let is_aligned = area.offset.is_multiple_of(SECTOR_BYTES) && area.bytes.is_multiple_of(SECTOR_BYTES);
     let is_after = area.offset >= LABEL_SECTORS_MAX * SECTOR_BYTES;
@@ -355,7 +356,7 @@ struct Lists<'b> {
 }
 
 impl Lists<'_> {
-    /// The areas up to the next zero.
+    /// Reads a zero-terminated list of areas.
     fn next(&mut self, what: &'static str, most: usize) -> Result<Vec<Area>, LabelError> {
         let mut areas = Vec::new();
         loop {
@@ -372,7 +373,7 @@ impl Lists<'_> {
     }
 }
 
-/// Writes a list and its end.
+/// Writes a list of areas, and returns the offset after its terminator.
 fn put_areas(bytes: &mut Sector, at: usize, areas: &[Area], most: usize) -> usize {
     let end = areas.iter().take(most).fold(at, |at, area| {
         let at = put(bytes, at, &area.offset.to_le_bytes());

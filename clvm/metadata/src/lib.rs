@@ -1,4 +1,4 @@
-//! LVM2's metadata: what is on the disks of a volume group, and the changes of it that survive a power cut.
+//! LVM2's metadata: the on-disk format of a volume group, and crash-safe changes to it.
 //!
 //! ```text
 //!   device:  | label | metadata area: header, ring of texts | extents ...            | second metadata area |
@@ -7,19 +7,19 @@
 //!             Label ──────────▶ AreaHeader ─▶ text ─▶ VolumeGroup: PVs, LVs, segments
 //! ```
 //!
-//! | part | what it is |
+//! | module | purpose |
 //! |---|---|
 //! | [`label`] | the sector that makes a device a PV |
-//! | [`area`] | a metadata area: its header, and where texts are |
-//! | [`text`] | the format of the texts, with all that is in them |
-//! | [`vg`] | what a text says, as types |
-//! | [`scan`] | reads all of that from a device |
-//! | [`survey`] | the groups that several devices tell of: which text counts, and which are stale or damaged |
-//! | [`commit`] | the writes that bring a new text to all areas of a group |
+//! | [`area`] | a metadata area: its header, and the locations of its texts |
+//! | [`text`] | the text format, parsed without loss |
+//! | [`vg`] | the contents of a text, as types |
+//! | [`scan`] | reads all of these from a device |
+//! | [`survey`] | assembles VGs from several devices: which copy is current, and which are stale or corrupt |
+//! | [`commit`] | the writes that bring a new text to all areas of a VG |
 //!
-//! Nothing here reads or writes a device: who does asks [`scan::Scan`] for what to read and [`commit::Commit`] for what to write.
-//! Every PV has the same text, so that one that is left tells of all. lvm2 reads what is written here and writes what is read here,
-//! also in turns.
+//! This crate does no I/O. The caller asks [`scan::Scan`] what to read and [`commit::Commit`] what to write. Every PV holds the
+//! same text, so one surviving PV describes the whole VG. The format is compatible with lvm2 in both directions, so the two can
+//! take turns changing a VG.
 
 pub mod area;
 mod bytes;
@@ -42,7 +42,7 @@ pub use fuzz::fuzz;
 pub use uuid::{UUID_BYTES, Uuid, UuidError};
 pub use vg::{LogicalVolume, VolumeGroup};
 
-/// Bytes of a sector, in which all sizes of the text are.
+/// The size of a sector, which is the unit of all sizes in the text.
 pub const SECTOR_BYTES: u64 = 512;
 
 /// A sector.

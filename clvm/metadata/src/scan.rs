@@ -1,7 +1,7 @@
-//! What a device has: its label, and every copy of a text in its metadata areas.
+//! Reads a device's label and every copy of a text in its metadata areas.
 //!
-//! [`Scan`] says which bytes it wants, until it has seen all: the first sectors, then the header of each area, then the texts that it
-//! names. What cannot be read or is damaged is noted, and does not keep the rest from being found.
+//! [`Scan`] requests byte ranges until it has seen everything: the first sectors, then each area's header, then the texts that
+//! the header points to. Unreadable or corrupt parts are recorded, and do not stop the scan.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::area::{AreaError, AreaHeader, Place};
 use crate::label::{Area, LABEL_SECTORS_MAX, Label, LabelError};
 use crate::{SECTOR_BYTES, Sector};
 
-/// A device with a label.
+/// The result of scanning a device that has a label.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundPv {
     /// Its label.
@@ -19,42 +19,42 @@ pub struct FoundPv {
     pub areas: Vec<FoundArea>,
 }
 
-/// A metadata area, and what is in it.
+/// A scanned metadata area.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundArea {
-    /// Where it is.
+    /// The area's location.
     pub area: Area,
-    /// What it says of itself.
+    /// The area's header.
     pub header: Result<AreaHeader, Damage>,
-    /// The text that counts.
+    /// The committed text.
     pub committed: Option<Result<Copy, Damage>>,
-    /// One of a commit that goes on, or did not end.
+    /// The text of a commit that is in progress or was interrupted.
     pub precommitted: Option<Result<Copy, Damage>>,
 }
 
-/// A text that was found whole.
+/// An intact copy of a text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Copy {
-    /// Where it is.
+    /// The text's location.
     pub place: Place,
-    /// Without its NUL.
+    /// The text, without its NUL.
     pub text: Arc<str>,
 }
 
-/// Why something cannot be used.
+/// Why a header or text cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
-    /// The device gave no bytes.
+    /// The read failed.
     #[error("cannot be read")]
     Unreadable,
-    /// They are not what they should be.
+    /// The data is corrupt.
     #[error(transparent)]
     Wrong(#[from] AreaError),
 }
 
 impl FoundArea {
-    /// The text that this area has to keep until another one is there: the committed one. Where that is damaged, a precommitted one
-    /// stands in for it.
+    /// Returns the text that must stay intact until a new one is committed. That is the committed text or, if it is corrupt, an
+    /// intact precommitted one.
     pub fn kept(&self) -> Option<&Copy> {
         let whole = |copy: &'_ Option<Result<Copy, Damage>>| copy.as_ref().is_some_and(Result::is_ok);
         let copy = match &self.committed {
@@ -66,7 +66,8 @@ impl FoundArea {
     }
 }
 
-/// Only a command line or the name of a device can have bytes that are no UTF-8. To look for them is much faster than to replace them.
+/// Converts a text to UTF-8. Only a command line or a device name can hold invalid bytes, and validation is much faster than
+/// lossy conversion.
 fn letters(text: &[u8]) -> Arc<str> {
     str::from_utf8(text).map_or_else(|_| String::from_utf8_lossy(text).into(), Arc::from)
 }
@@ -76,12 +77,12 @@ fn letters(text: &[u8]) -> Arc<str> {
 enum Want {
     Label,
     Header(usize),
-    /// Of an area, the committed text or the other one, with what was read of it.
+    /// A text: the area's index, whether the text is the committed one, its location, and the bytes read so far.
     Text(usize, bool, Place, Vec<u8>),
     Nothing,
 }
 
-/// See the module.
+/// The state machine that scans one device.
 #[derive(Clone, Debug)]
 pub struct Scan {
     want: Want,
@@ -95,7 +96,7 @@ impl Default for Scan {
 }
 
 impl Scan {
-    /// The bytes that are wanted; after the last ones, `None`.
+    /// Returns the next byte range to read, or `None` when the scan is complete.
     pub fn wanted(&self) -> Option<Range<u64>> {
         let areas = self.found.as_ref().map_or(&[][..], |found| &found.areas);
         match &self.want {
@@ -111,7 +112,7 @@ impl Scan {
         }
     }
 
-    /// Takes the bytes that were wanted, or `None` where the device did not give them.
+    /// Supplies the requested bytes, or `None` if the read failed.
     pub fn read(&mut self, bytes: Option<&[u8]>) {
         match (std::mem::replace(&mut self.want, Want::Nothing), &mut self.found) {
             (Want::Label, _) => {
@@ -156,7 +157,7 @@ impl Scan {
         }
     }
 
-    /// Goes on with a text of an area, or with what follows where there is none or nothing can be there.
+    /// Requests a text of an area, or moves on if there is none or its location is invalid.
     fn want_text(&mut self, at: usize, is_committed: bool) {
         let Ok(found) = &mut self.found else { return };
         let Some(area) = found.areas.get_mut(at) else { return };
@@ -177,10 +178,10 @@ impl Scan {
         if was_committed { self.want_text(at, false) } else { self.want = Want::Header(at + 1) }
     }
 
-    /// What was found.
+    /// Returns the result of the scan.
     ///
     /// # Errors
-    /// The device is no PV.
+    /// The device is not a PV.
     pub fn finish(self) -> Result<FoundPv, LabelError> {
         self.found
     }

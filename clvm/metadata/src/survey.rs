@@ -1,9 +1,9 @@
-//! The volume groups that several devices tell of.
+//! Assembles volume groups from the scans of several devices.
 //!
-//! Each metadata area has a copy of its group's text. The committed one with the highest seqno counts, wherever it is: a commit that was
-//! cut off between its areas has been made, as soon as one of them says so. A precommitted text counts only where no area has a
-//! committed one that is whole. What does not match is told as [`Finding`]s, and the next commit puts it right; so does
-//! [`Group::repair`] without a change. PVs that were taken out are left to [`Group::outcasts`].
+//! Each metadata area holds a copy of its VG's text. The committed copy with the highest seqno is current, wherever it is. A
+//! commit that was interrupted between areas has therefore taken effect if any area has it. A precommitted text is used only if
+//! no area has an intact committed one. Discrepancies are reported as [`Finding`]s. The next commit repairs them, and so does
+//! [`Group::repair`] without a change. Removed PVs are handled by [`Group::outcasts`].
 
 use std::collections::HashMap;
 use std::fmt;
@@ -15,62 +15,62 @@ use crate::text::TextError;
 use crate::vg::Made;
 use crate::{Uuid, VolumeGroup};
 
-/// A group, and how its copies are.
+/// A VG, and the condition of its metadata copies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
-    /// What counts.
+    /// The current metadata.
     pub group: VolumeGroup,
-    /// Who wrote that.
+    /// The creator information of that metadata.
     pub made: Made,
-    /// As it was found.
+    /// The metadata text as it was read.
     pub text: Arc<str>,
-    /// What is not as it should be.
+    /// The problems with the copies.
     pub findings: Vec<Finding>,
 }
 
 /// Where a text was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Where {
-    /// The device, by its place among those that were looked at.
+    /// The index of the device among those that were scanned.
     pub device: usize,
-    /// The metadata area, from 0 on.
+    /// The zero-based index of the metadata area.
     pub area: usize,
 }
 
-/// Something that is not as it should be.
+/// A problem with a metadata area.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Where.
+    /// The affected area.
     pub at: Where,
-    /// What.
+    /// The problem.
     pub what: Fault,
 }
 
-/// See [`Finding`].
+/// The kind of problem in a [`Finding`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The area or its text cannot be used.
+    /// The area or its text is unreadable or corrupt.
     Damaged(Damage),
-    /// The text is whole, but says nothing that can be.
+    /// The text has a valid checksum, but invalid contents.
     Senseless(TextError),
-    /// The PV was away when the group was changed.
+    /// The PV was missing when the VG was changed.
     Stale {
-        /// Of the copy.
+        /// The seqno of this copy.
         seqno: u32,
-        /// Of what counts.
+        /// The seqno of the current metadata.
         newest: u32,
     },
-    /// Another text has the same seqno: two changed the group without knowing of each other.
+    /// A different text has the same seqno, so two writers changed the VG independently.
     Conflict {
-        /// Of both.
+        /// The seqno of both texts.
         seqno: u32,
     },
-    /// A commit began and did not end.
+    /// A commit was interrupted.
     Unfinished {
-        /// What it would have been.
+        /// The seqno that it would have committed.
         seqno: u32,
     },
-    /// The group went on without this PV.
+    /// The PV was removed from the VG while it was missing.
     Outcast,
 }
 
@@ -89,12 +89,12 @@ impl fmt::Display for Fault {
     }
 }
 
-/// What several devices tell.
+/// The VGs found on a set of devices.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Survey {
-    /// Those with a name, in the order in which they were found.
+    /// The VGs, in the order in which they were found.
     pub groups: Vec<Group>,
-    /// Areas of which nobody knows the group.
+    /// Problems with areas whose VG is unknown.
     pub lost: Vec<Finding>,
 }
 
@@ -104,13 +104,13 @@ type Parsed = Result<(VolumeGroup, Made), TextError>;
 struct Candidate {
     at: Where,
     text: Arc<str>,
-    /// Of the parsed texts.
+    /// The index into the parsed texts.
     parsed: usize,
     is_committed: bool,
 }
 
 impl Survey {
-    /// Puts together what was found on devices; those that are no PV have their place too.
+    /// Assembles the VGs from the scans of `devices`. A device that is not a PV is `None`, so that indices are preserved.
     pub fn of(devices: &[Option<FoundPv>]) -> Survey {
         let (candidates, parsed, mut damaged) = gather(devices);
         let mut by_group: Vec<(Uuid, Vec<&Candidate>)> = Vec::new();
@@ -143,7 +143,7 @@ impl Survey {
     }
 }
 
-/// Every whole text, each parsed once, and what is damaged.
+/// Collects all intact texts, parsing each distinct text once, and the corrupt areas.
 fn gather(devices: &[Option<FoundPv>]) -> (Vec<Candidate>, Vec<Parsed>, Vec<Finding>) {
     let (mut candidates, mut parsed, mut damaged) = (Vec::new(), Vec::new(), Vec::new());
     let mut known: HashMap<(u32, u64), usize> = HashMap::new();
@@ -179,7 +179,7 @@ fn gather(devices: &[Option<FoundPv>]) -> (Vec<Candidate>, Vec<Parsed>, Vec<Find
     (candidates, parsed, damaged)
 }
 
-/// The text of a group that counts, and what is wrong with the others.
+/// Selects a VG's current text, and reports the problems of the other copies.
 fn choose<'c>(
     devices: &[Option<FoundPv>],
     candidates: &[&'c Candidate],
@@ -187,7 +187,8 @@ fn choose<'c>(
 ) -> Option<(&'c Candidate, Vec<Finding>)> {
     let seqno = |candidate: &Candidate| parsed[candidate.parsed].as_ref().map_or(0, |(group, _)| group.seqno);
     let of_area = |at: Where| devices[at.device].as_ref().and_then(|pv| pv.areas.get(at.area));
-    // A precommitted text of an area without a committed one is a group that was about to be made.
+    // A precommitted text in an area without a committed one belongs to a VG whose creation was interrupted, so it does not
+    // count.
     let stands_in =
         |c: &Candidate| of_area(c.at).is_some_and(|area| area.kept().is_some_and(|k| k.text == c.text));
     let copies = |c: &Candidate| candidates.iter().filter(|o| o.is_committed && o.parsed == c.parsed).count();
@@ -212,12 +213,13 @@ fn choose<'c>(
 }
 
 impl Group {
-    /// The areas that this group's text goes to: those of its PVs that are there and in use.
+    /// Returns the areas to which this VG's text is written: the areas in use on its present PVs.
     pub fn targets(&self, devices: &[Option<FoundPv>]) -> Vec<Target> {
         targets(&self.group, devices)
     }
 
-    /// The areas of PVs that were taken out of this group while they were away. Wiped ([`crate::commit::wipe`]), they are free.
+    /// Returns the areas of PVs that were removed from this VG while they were missing. Wiping them ([`crate::commit::wipe`])
+    /// frees those PVs.
     pub fn outcasts(&self, devices: &[Option<FoundPv>]) -> Vec<Target> {
         let outcasts = self.findings.iter().filter(|finding| finding.what == Fault::Outcast);
         let area = |finding: &Finding| {
@@ -227,10 +229,10 @@ impl Group {
         outcasts.filter_map(area).collect()
     }
 
-    /// Writes the same text again where it is missing, stale or damaged.
+    /// Plans a commit of the current text to the areas in which it is missing, stale or corrupt.
     ///
     /// # Errors
-    /// It does not fit into one of these areas.
+    /// The text does not fit in one of these areas.
     pub fn repair(&self, devices: &[Option<FoundPv>]) -> Result<Option<Commit>, Refused> {
         let is_same = |target: &Target| {
             let found = devices[target.device]
@@ -247,7 +249,7 @@ impl Group {
     }
 }
 
-/// The areas of the PVs of `group` that are there and in use.
+/// Returns the areas in use on the present PVs of `group`.
 pub fn targets(group: &VolumeGroup, devices: &[Option<FoundPv>]) -> Vec<Target> {
     let mut targets = Vec::new();
     for (device, found) in devices.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! A thread's way to all images.
+//! One thread's channel to a mirrored device and all its images.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -19,11 +19,11 @@ struct Inner {
     id: Cell<u64>,
     shared: Arc<Shared>,
     context: ChannelContext,
-    /// By image; opened when they are used first.
+    /// The channel to each image, opened on first use.
     channels: Box<[OnceCell<Rc<dyn Channel>>]>,
-    /// Requests that may not begin yet.
+    /// Requests that may not start yet.
     waiting: RefCell<VecDeque<Request>>,
-    /// Those that are done, and whose users hear of that with a version of the log.
+    /// Finished requests that complete only once the given version of the log is on disk.
     unanswered: RefCell<Vec<(u64, Request)>>,
 }
 
@@ -89,13 +89,13 @@ impl Inner {
         Ok(self.channels[image].get_or_init(|| channel))
     }
 
-    /// Reads from one of them: bytes near each other come from one disk.
+    /// Reads from one of the `readable` images. Nearby offsets are read from the same image.
     fn read_any(self: &Rc<Self>, request: Request, readable: Mask) {
         let turn = (request.offset >> 20) as u32 % readable.count_ones().max(1);
         self.read(request, 0, images(readable).nth(turn as usize));
     }
 
-    /// Reads from that image; `tried` are those that did not give it.
+    /// Reads from `image`. `tried` holds the images on which this read has failed.
     fn read(self: &Rc<Self>, mut request: Request, tried: Mask, image: Option<usize>) {
         let Some(image) = image else {
             return self.context.completions.push(request, Err(IoErrorKind::Gone.into()));
@@ -128,7 +128,7 @@ impl Inner {
         }
     }
 
-    /// Has all of these images do it.
+    /// Submits a write, discard or flush to all `live` images.
     fn write(self: &Rc<Self>, mut request: Request, place: Place, live: Mask) {
         let (op, offset, len) = (request.op, request.offset, request.len);
         let mut bufs = std::mem::take(&mut request.bufs);
@@ -144,7 +144,7 @@ impl Inner {
         if live == 0 {
             return fan.end();
         }
-        // The last one gets the data themselves, the others a copy.
+        // The last image gets the original buffers, and the others get copies.
         let last = images(live).last();
         for image in images(live) {
             let mut part = Request::new(op, offset, len);
@@ -167,13 +167,13 @@ impl Inner {
     }
 }
 
-/// Of a read: the images that did not give it, and the one that was asked last.
+/// Encodes a read's completion token: the images that have failed it, and the image being tried.
 fn token(tried: Mask, image: usize) -> u64 {
     tried | (image as u64) << 32
 }
 
 impl Complete for Inner {
-    /// Of reads.
+    /// Completes a read, or retries it on another image.
     fn complete(&self, token: u64, request: Request) {
         let (Err(error), Some(me)) = (request.result, self.me.upgrade()) else {
             let result = request.result;
@@ -216,7 +216,7 @@ impl Called for Inner {
     }
 }
 
-/// A request that all images do.
+/// A request that is fanned out to all live images.
 struct Fan {
     inner: Rc<Inner>,
     whole: RefCell<Option<Request>>,
@@ -262,7 +262,7 @@ impl Complete for Fan {
 }
 
 impl Drop for Fan {
-    /// The thread ends, and with it everybody who could be told.
+    /// Abandons the request, because its thread is exiting and nothing is left to notify.
     fn drop(&mut self) {
         if let Some(whole) = self.whole.take() {
             whole.abandon();

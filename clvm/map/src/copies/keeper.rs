@@ -1,4 +1,4 @@
-//! Copies what images lack, and writes the log: on one thread, for all that use the device.
+//! The resync worker. It copies stale regions and writes the log, on one thread for all users of the device.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -12,34 +12,34 @@ use super::pace::Pace;
 use super::state::{Mask, images};
 use super::{Below, Shared, lock};
 
-/// Bytes that are read and written at a time.
+/// The size of each read and write of a resync.
 const COPY_BYTES_MAX: u64 = 1 << 20;
 
 type Ways = (Rc<dyn Channel>, Option<Rc<dyn Channel>>);
 
-/// See the module. It works when it is called, and looks for what is idle when it is told to.
+/// The resync and log worker of a mirrored device. It runs when notified, and clears idle dirty marks on request.
 pub struct Keeper {
     id: Cell<u64>,
     shared: Arc<Shared>,
     context: ChannelContext,
     clock: fn() -> Mono,
     pace: Cell<Pace>,
-    /// When the next region may begin, where nothing else tells that.
+    /// When the next region may start, if no other event will wake the worker.
     due: Cell<Option<Mono>>,
-    /// Of each image: to its data, and to its metadata.
+    /// The channels to each image's data and metadata.
     ways: Vec<Option<Ways>>,
     is_writing_log: Cell<bool>,
-    /// Regions that wait for writes to end.
+    /// Regions whose copy is waiting for in-flight writes to finish.
     copies: RefCell<Vec<u32>>,
     is_flushing: Cell<bool>,
-    /// The last image does not flush: that is tried again after a while.
+    /// The last image failed to flush. The flush is retried after a delay.
     is_stuck: Cell<bool>,
-    /// Requests that are under way.
+    /// The number of requests in flight.
     out: Cell<usize>,
     halts: Cell<bool>,
 }
 
-/// Which part of an image.
+/// The part of an image that a request goes to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Of {
     Data,
@@ -48,7 +48,7 @@ enum Of {
 
 type Then = Box<dyn FnOnce(&Rc<Keeper>, Vec<(usize, Request)>)>;
 
-/// Requests to several images, and what follows.
+/// Parallel requests to several images, and the continuation that runs when all have finished.
 struct Round {
     keeper: Rc<Keeper>,
     left: Cell<usize>,
@@ -105,10 +105,11 @@ impl Keeper {
         Ok(keeper)
     }
 
-    /// Begins nothing any more, but for marks that users wait for. Once [`Keeper::is_idle`], nothing of it reaches an image.
+    /// Pauses the worker. It then only writes the dirty marks that users are waiting for. Once [`Keeper::is_idle`] is true, it
+    /// has no I/O in flight.
     pub fn halt(&self) {
         self.halts.set(true);
-        // Who waits for a region that is not copied now need not.
+        // Release the writes that wait for regions which will not be copied now.
         let copies = self.copies.take();
         self.shared.change(|state| {
             copies.into_iter().for_each(|region| state.leave(region));
@@ -116,34 +117,34 @@ impl Keeper {
         });
     }
 
-    /// Goes on after [`Keeper::halt`].
+    /// Resumes the worker after [`Keeper::halt`].
     pub fn go_on(self: &Rc<Self>) {
         self.halts.set(false);
         self.step();
     }
 
-    /// When it wants [`Keeper::turn`].
+    /// Returns when [`Keeper::turn`] must be called next.
     pub fn due(&self) -> Option<Mono> {
         self.due.get()
     }
 
-    /// That time is there.
+    /// Runs the worker when its timer has expired.
     pub fn turn(self: &Rc<Self>) {
         self.step();
     }
 
-    /// Whether nothing of it is under way.
+    /// Whether the worker has no requests in flight.
     pub fn is_idle(&self) -> bool {
         self.out.get() == 0
     }
 
-    /// Takes the marks away of regions that nobody wrote to since the last call. To be called each few seconds, and before the device is
-    /// put away: what is marked then is copied at the next start.
+    /// Clears the dirty marks of regions that have not been written since the last call. Call this every few seconds and before
+    /// closing the device: regions that are still marked then are resynced at the next start.
     pub fn tidy(self: &Rc<Self>) {
         if self.is_stuck.take() {
             self.step();
         }
-        // What was written during a flush counts at its end.
+        // Skip this pass during a flush, whose completion needs the record of the writes made meanwhile.
         if self.is_flushing.get() {
             return;
         }
@@ -163,7 +164,7 @@ impl Keeper {
         });
     }
 
-    /// Flushes all images that get writes; then, whether all that still get them did it.
+    /// Flushes all live images, and then calls `then` with whether all of them succeeded.
     fn flush(self: &Rc<Self>, then: impl FnOnce(&Rc<Keeper>, bool) + 'static) {
         let live = lock(&self.shared.state).live();
         let then: Then = Box::new(move |keeper, done| {
@@ -177,7 +178,7 @@ impl Keeper {
         self.each(live, Of::Data, |_| Request::flush(), then);
     }
 
-    /// Has each of these images do a request.
+    /// Submits a request to each image in `mask`.
     fn each(self: &Rc<Self>, mask: Mask, of: Of, request: impl Fn(usize) -> Request, then: Then) {
         let left = Cell::new(mask.count_ones() as usize);
         let round = Rc::new(Round {
@@ -206,7 +207,7 @@ impl Keeper {
         }
     }
 
-    /// The next region that may be copied now.
+    /// Returns the next region that may be copied now, and locks it against writes.
     fn next(&self) -> Option<u32> {
         let (now, mut pace, rates) = ((self.clock)(), self.pace.get(), *lock(&self.shared.rates));
         if self.shared.is_used.swap(false, Ordering::Relaxed) {
@@ -226,7 +227,7 @@ impl Keeper {
         region
     }
 
-    /// Does what is to be done now.
+    /// Starts all work that is due.
     fn step(self: &Rc<Self>) {
         self.write_log();
         if self.halts.get() {
@@ -257,7 +258,7 @@ impl Keeper {
         }
     }
 
-    /// Copies a region from there on, piece by piece.
+    /// Copies a region piece by piece, starting at offset `at` within it.
     fn copy(self: &Rc<Self>, region: u32, at: u64) {
         let start = u64::from(region) * self.shared.region_bytes;
         let end = (start + self.shared.region_bytes).min(self.shared.geometry.size_bytes);
@@ -307,7 +308,7 @@ impl Keeper {
         self.each(others, Of::Data, request, then);
     }
 
-    /// Writes what the log has to say, bitmap first.
+    /// Writes the pending log changes, bitmap first.
     fn write_log(self: &Rc<Self>) {
         if self.is_writing_log.get() {
             return;
@@ -355,7 +356,7 @@ impl Keeper {
         self.is_writing_log.set(false);
         self.shared.change(|_| ((), true));
         if !round.superblocks.is_empty() {
-            // An image that failed should know it, if it can still be told: it may be the only one that is there at the next start.
+            // Try to record the failure on a failed image too, because it may be the only image present at the next start.
             let tell = |image: usize| {
                 Request::write(0, Bufs::from_iter([Buf::copy_of(&round.superblocks[image])]), true)
             };

@@ -1,13 +1,13 @@
-//! What a raid1 says of itself in the metadata volume of each image, as the kernel has it (`drivers/md`: dm-raid's superblock, and the
-//! write-intent bitmap of version 4 behind it). Numbers are little-endian.
+//! The raid1 log in the metadata volume of each image. It has the kernel's format (`drivers/md`): dm-raid's superblock, followed
+//! by a version 4 write-intent bitmap. Numbers are little-endian.
 //!
 //! ```text
 //!   0     DmRd, features, images, own number │ events, failed images │ recovery, resync │ level, layout │ ... │ sizes
 //!   4096  bitm, 4, uuid │ events, events when bits were cleared last │ sectors │ state, bytes of a region, ... │ 256: a bit a region
 //! ```
 //!
-//! A superblock is one sector. The bitmap is written before it, so that its events are never older: the kernel copies everything
-//! where they are.
+//! A superblock is one sector. The bitmap is written first, so that its event count is never older than the superblock's. If it
+//! were, the kernel would do a full resync.
 
 use std::collections::BTreeSet;
 
@@ -16,44 +16,44 @@ use thiserror::Error;
 use super::bits::Bits;
 use super::state::{IMAGES_MAX, Mask, Standing, State, images};
 
-/// Where the bitmap begins.
+/// The offset of the bitmap.
 const BITMAP_AT: usize = 4096;
-/// Where its bits do, from there on.
+/// The offset of the bits within the bitmap.
 const BITS_AT: usize = 256;
-/// What is written of it at a time.
+/// The unit in which the bitmap is written.
 const PAGE: usize = 4096;
-/// Regions of one device: a bitmap of 1 MiB.
+/// The maximum number of regions of a device, which takes a 1 MiB bitmap.
 pub const REGIONS_MAX: u64 = 8 << 20;
-/// A metadata volume is read up to here.
+/// The maximum size of the log. A metadata volume is read up to here.
 pub const LOG_BYTES_MAX: usize = BITMAP_AT + (BITS_AT + (REGIONS_MAX / 8) as usize).next_multiple_of(PAGE);
-/// Of offsets that say how far something is.
+/// The value of a progress offset that means "finished".
 const DONE: u64 = u64::MAX;
 const SECTOR: u64 = 512;
 
-/// What the raid is, by the text of its group.
+/// A raid's parameters from the VG metadata.
 #[derive(Clone, Copy, Debug)]
 pub struct About {
-    /// Of each image.
+    /// The size of each image.
     pub size_bytes: u64,
-    /// Of the bitmap. A raid that has one already keeps its own.
+    /// The region size of the bitmap. A raid that already has a bitmap keeps its own.
     pub region_bytes: u64,
-    /// Where nothing is said yet: the images are taken for the same.
+    /// Assume that the images are in sync if they have no log yet.
     pub is_synced: bool,
 }
 
 /// Why a raid cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RaidError {
-    /// No image is there that has all.
+    /// No up-to-date image is present.
     #[error("no image that is there has all data; the best of them failed before the others")]
     Outdated,
-    /// There are none, or more than anybody has.
+    /// There are no images, or more than are supported.
     #[error("it has {0} images")]
     Images(usize),
-    /// Its images are being changed by a kernel.
+    /// The kernel has started to reshape the raid.
     #[error("a reshape of it has begun, which only the kernel can end")]
     Reshaping,
-    /// The bitmap would not fit, or has regions of a size that cannot be.
+    /// The bitmap would not fit, or its region size is invalid.
     #[error("its bitmap has regions of {0} bytes, which does not fit")]
     Regions(u64),
 }
@@ -70,7 +70,7 @@ fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
     bytes[at..at + value.len()].copy_from_slice(value);
 }
 
-/// What one image's metadata volume says.
+/// The contents of one image's metadata volume.
 struct Said<'a> {
     image: usize,
     bytes: &'a [u8],
@@ -81,7 +81,7 @@ impl Said<'_> {
         (bytes.len() > BITMAP_AT + BITS_AT && bytes.starts_with(b"DmRd")).then_some(Said { image, bytes })
     }
 
-    /// Its own number then. Images may have gone since.
+    /// The image's position when the superblock was written. Images may have been removed since then.
     fn number(&self) -> u32 {
         u32_at(self.bytes, 12)
     }
@@ -106,7 +106,7 @@ impl Said<'_> {
         &self.bytes[BITMAP_AT..]
     }
 
-    /// The region size, where the bitmap can be believed.
+    /// Returns the region size, if the bitmap is valid and current.
     fn region_bytes(&self) -> Option<u64> {
         let bitmap = self.bitmap();
         let is_right = bitmap.starts_with(b"bitm")
@@ -118,12 +118,12 @@ impl Said<'_> {
     }
 }
 
-/// The log of a raid that is in use.
+/// The in-memory log of an active raid.
 #[derive(Debug)]
 pub(crate) struct Log {
-    /// The freshest superblock; those of all images differ in few fields.
+    /// The newest superblock. Those of the individual images differ in only a few fields.
     superblock: [u8; SECTOR as usize],
-    /// As it is on the disks, or about to be.
+    /// The bitmap as it is on disk, or is about to be.
     bitmap: Vec<u8>,
     changed: BTreeSet<usize>,
     events: u64,
@@ -132,19 +132,19 @@ pub(crate) struct Log {
     pub region_bytes: u64,
 }
 
-/// One round of writing.
+/// One update of the on-disk log.
 #[derive(Clone, Debug)]
 pub(crate) struct Round {
-    /// Of the bitmap, by their places in the metadata volumes.
+    /// The changed bitmap pages, with their offsets in the metadata volumes.
     pub pages: Vec<(u64, Vec<u8>)>,
-    /// One for each image, or none.
+    /// One superblock for each image, or none if they are unchanged.
     pub superblocks: Vec<Vec<u8>>,
     pub version: u64,
     marks: Vec<u32>,
 }
 
-/// What the images of a raid say together, and the log that goes on from there. Of an image that is not there, there is nothing.
-/// Those that `are_new` get their data from the others where they say nothing.
+/// Derives a raid's state from the logs of its images, and returns it with the log to continue from. A missing image is `None` in
+/// `found`. Images in `are_new` that have no log are rebuilt from the others.
 pub(crate) fn begin(
     about: About,
     found: &[Option<Vec<u8>>],
@@ -188,11 +188,11 @@ pub(crate) fn begin(
     let standing = |(image, bytes): (usize, &Option<Vec<u8>>)| {
         let Some(bytes) = bytes else { return Standing::Missing };
         let Some(one) = Said::of(image, bytes) else {
-            // A new one.
+            // An image without a superblock is new.
             is_all_stale = true;
             return Standing::Recovering;
         };
-        // A crash may have been between the superblocks.
+        // Tolerate a difference of one event, because a crash may have come between the superblock writes.
         let is_behind = one.events() + 1 < best.events();
         is_all_stale |= one.events() < cleared || one.region_bytes() != Some(log.region_bytes);
         let lacks = best.says_failed(one.number()) || one.says_failed(one.number()) || one.is_recovering();
@@ -206,7 +206,7 @@ pub(crate) fn begin(
             |region: &u32| bits.get(*region as usize / 8).is_none_or(|byte| byte >> (region % 8) & 1 == 1);
         (0..regions).filter(is_set).for_each(|region| _ = stale.set(region, true));
     }
-    // What was added to the images since.
+    // Regions that were added since the bitmap was written are stale.
     let known = u64_at(best.bitmap(), 40).saturating_mul(SECTOR) / log.region_bytes;
     (known.min(u64::from(regions)) as u32..regions).for_each(|region| _ = stale.set(region, true));
     Ok((State::new(standings, stale, regions, true), log))
@@ -236,11 +236,11 @@ impl Log {
         Ok(log)
     }
 
-    /// The fields that come from the group's text.
+    /// Sets the fields that come from the VG metadata.
     fn describe(&mut self, about: About, number: usize) {
         let sectors = (about.size_bytes / SECTOR).to_le_bytes();
         put(&mut self.superblock, 8, &(number as u32).to_le_bytes());
-        // raid1, also after a reshape that there is none of.
+        // The level is raid1, and so is the level after a reshape (none is in progress).
         put(&mut self.superblock, 48, &1u32.to_le_bytes());
         put(&mut self.superblock, 72, &1u32.to_le_bytes());
         put(&mut self.superblock, 88, &sectors);
@@ -249,7 +249,7 @@ impl Log {
         put(&mut self.bitmap, 4, &4u32.to_le_bytes());
         put(&mut self.bitmap, 40, &sectors);
         put(&mut self.bitmap, 52, &(self.region_bytes as u32).to_le_bytes());
-        // Seconds after which the kernel clears bits.
+        // The delay in seconds after which the kernel clears bits.
         put(&mut self.bitmap, 56, &5u32.to_le_bytes());
     }
 
@@ -257,7 +257,7 @@ impl Log {
         size_bytes.div_ceil(self.region_bytes) as u32
     }
 
-    /// Bytes of the metadata volume that it needs.
+    /// Returns the size that the log needs in a metadata volume.
     pub fn bytes(&self) -> u64 {
         (BITMAP_AT + self.bitmap.len()) as u64
     }
@@ -273,12 +273,12 @@ impl Log {
         }
     }
 
-    /// Those regions may be taken for the same after a crash.
+    /// Clears the marks of regions, so that they count as in sync after a crash.
     pub fn unmark(&mut self, regions: &[u32]) {
         regions.iter().for_each(|region| self.mark(*region, false));
     }
 
-    /// What has to be written now, if anything.
+    /// Returns the next update to write, if there is one.
     pub fn next(&mut self, state: &mut State) -> Option<Round> {
         let marks: Vec<u32> = state.asked.iter().collect();
         marks.iter().for_each(|region| self.mark(*region, true));
@@ -315,14 +315,14 @@ impl Log {
             let recovery = if *standing == Standing::Recovering { 0 } else { DONE };
             put(&mut block, 32, &recovery.to_le_bytes());
             put(&mut block, 40, &if is_clean { DONE } else { 0 }.to_le_bytes());
-            // In whole blocks of any disk; what follows is empty.
+            // Pad with zeroes to a whole number of blocks on any disk.
             block.resize(BITMAP_AT, 0);
             block
         };
         state.standings.iter().enumerate().map(one).collect()
     }
 
-    /// A round is on the disks, but for the images in `failed`.
+    /// Records that an update is on disk, except on the images in `failed`.
     pub fn done(&mut self, state: &mut State, round: &Round, failed: Mask) {
         state.marking = Bits::new(state.regions, false);
         let counts = state.with(Standing::Counts);

@@ -1,5 +1,5 @@
-//! Images with the same data as one device: a raid1 with its log on the disks, or extents that move, whose second image gets everything
-//! while users go on.
+//! A mirrored device, whose images hold the same data. It is either a raid1 with an on-disk log, or moving extents whose second
+//! image is filled while I/O continues.
 //!
 //! ```text
 //!   users' threads: channels ─▶ images        State: who counts, which regions may differ, who is at work where
@@ -8,9 +8,10 @@
 //!   one thread:     Keeper ─ copies regions, writes the log ─▶ images, metadata volumes
 //! ```
 //!
-//! Invariants: nothing is answered before all images that count have it; an image that lacks a write is noted as failed on the disks of the
-//! others before anybody hears of that write; a region is marked there before images may differ in it, and until all of them have the same
-//! on their media.
+//! Invariants:
+//! - No write completes before all in-sync images have it.
+//! - An image that missed a write is recorded as failed in the other images' logs before that write completes.
+//! - A region is marked in the log before its images can differ, and stays marked until they are identical on stable storage.
 
 mod bits;
 mod channel;
@@ -40,46 +41,46 @@ use state::{Mask, Place, State};
 /// An image of a raid1.
 #[derive(Clone, Debug)]
 pub struct Image {
-    /// Its data.
+    /// The image's data volume.
     pub data: Arc<dyn BlockDevice>,
-    /// What it says of itself.
+    /// The image's metadata volume, which holds its log.
     pub metadata: Arc<dyn BlockDevice>,
-    /// It is new, and gets its data from the others. What it says of itself counts more.
+    /// The image is new and must be rebuilt from the others. Its own log takes precedence over this flag.
     pub is_new: bool,
 }
 
-/// How far the images are.
+/// The sync status of a mirrored device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// All of them.
+    /// The total number of regions.
     pub regions: u32,
-    /// Those that are to be copied yet.
+    /// The number of regions that remain to be copied.
     pub stale: u32,
-    /// Those that the next start after a crash would copy.
+    /// The number of regions that would be resynced after a crash.
     pub marked: u32,
-    /// Those that no image gave.
+    /// The number of regions that could not be read from any image.
     pub unreadable: u32,
-    /// Of each image.
+    /// The state of each image.
     pub images: Vec<Standing>,
-    /// The disks know that.
+    /// Whether the on-disk log records these states.
     pub is_noted: bool,
-    /// The log cannot be written: writes fail.
+    /// The log cannot be written, so writes fail.
     pub is_broken: bool,
 }
 
 impl Progress {
-    /// Whether all images are there and have everything.
+    /// Whether all images are present and in sync.
     pub fn is_done(&self) -> bool {
         self.stale == 0 && self.images.iter().all(|standing| *standing == Standing::Counts)
     }
 
-    /// In hundredths of a percent.
+    /// Returns the sync progress in hundredths of a percent.
     pub fn share(&self) -> u32 {
         base::share(u64::from(self.regions - self.stale), self.regions.into())
     }
 }
 
-/// See the module. It needs a [`Keeper`]: without one, nothing is copied, and writes to a raid1 wait.
+/// A mirrored device. It needs a [`Keeper`]: without one, nothing is copied, and writes to a raid1 wait.
 #[derive(Clone, Debug)]
 pub struct Copies(Arc<Shared>);
 
@@ -90,18 +91,18 @@ struct Below {
 }
 
 struct Shared {
-    /// Of an image that is missing, nothing.
+    /// The images. `None` is a missing image.
     images: Vec<Option<Below>>,
     geometry: Geometry,
     region_bytes: u64,
-    /// Images that may be read anywhere.
+    /// The images that can serve reads of any region.
     readable: AtomicU64,
-    /// Somebody used the device since this was looked at.
+    /// Whether the device has had user I/O since the worker last checked.
     is_used: AtomicBool,
     rates: Mutex<Rates>,
     state: Mutex<State>,
     log: Mutex<Option<Log>>,
-    /// Threads that want to hear of changes.
+    /// The threads to notify of state changes.
     callers: Mutex<Vec<(u64, Caller)>>,
 }
 
@@ -112,10 +113,10 @@ impl fmt::Debug for Shared {
 }
 
 impl Copies {
-    /// Extents that move: `from` has the data, and `to` gets them, so many bytes at a time.
+    /// Creates a device for moving extents. The data is copied from `from` to `to` in regions of `region_bytes`.
     ///
     /// # Errors
-    /// There are more regions than [`REGIONS_MAX`], or none of that size.
+    /// There are more regions than [`REGIONS_MAX`], or the region size is invalid.
     pub fn moving(
         from: Arc<dyn BlockDevice>,
         to: Arc<dyn BlockDevice>,
@@ -132,7 +133,8 @@ impl Copies {
         Ok(Copies::new(images.into(), size, region_bytes, state, None))
     }
 
-    /// A raid1. `said`: the first [`LOG_BYTES_MAX`] bytes of each image's metadata volume, or all that it has; none where the image is missing.
+    /// Creates a raid1. `said` holds the first [`LOG_BYTES_MAX`] bytes of each image's metadata volume (or all of a smaller one),
+    /// and `None` for a missing image.
     ///
     /// # Errors
     /// See [`RaidError`].
@@ -190,7 +192,7 @@ impl Copies {
         }))
     }
 
-    /// How far they are.
+    /// Returns the sync status.
     pub fn progress(&self) -> Progress {
         let state = lock(&self.0.state);
         Progress {
@@ -204,12 +206,12 @@ impl Copies {
         }
     }
 
-    /// How fast images get what they lack, from now on.
+    /// Sets the resync rate limits.
     pub fn set_rates(&self, rates: Rates) {
         *lock(&self.0.rates) = rates;
     }
 
-    /// Starts the one that copies and writes the log, on the calling thread. There may be one at a time. `clock` tells it the time.
+    /// Starts the resync and log worker on the calling thread. Only one may exist at a time. `clock` is its time source.
     ///
     /// # Errors
     /// An image cannot be opened.
@@ -219,7 +221,7 @@ impl Copies {
 }
 
 impl Shared {
-    /// Changes the state, and tells all threads if they may have waited for that.
+    /// Changes the state, and notifies all threads if `change` says that they may be waiting for it.
     fn change<T>(&self, change: impl FnOnce(&mut State) -> (T, bool)) -> T {
         let mut state = lock(&self.state);
         let (given, is_news) = change(&mut state);
@@ -232,14 +234,14 @@ impl Shared {
         given
     }
 
-    /// A user is there.
+    /// Records user I/O, which slows down the resync.
     fn use_it(&self) {
         if !self.is_used.load(Ordering::Relaxed) {
             self.is_used.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Some bytes, and the regions that they are in.
+    /// Returns a byte range with the regions that it touches.
     fn place(&self, offset: u64, len: u64) -> Place {
         let regions = (offset / self.region_bytes) as u32..(offset + len).div_ceil(self.region_bytes) as u32;
         Place { bytes: offset..offset + len, regions }
@@ -257,19 +259,19 @@ impl Shared {
         lock(&self.callers).retain(|(other, _)| *other != id);
     }
 
-    /// Where an image is there.
+    /// Returns the mask of the images that are present.
     fn there(&self) -> Mask {
         let is_there = |(image, below): (usize, &Option<Below>)| u64::from(below.is_some()) << image;
         self.images.iter().enumerate().map(is_there).sum()
     }
 
-    /// Whether all of them read zeroes where something was discarded: else they would differ.
+    /// Whether discards can be passed down. All images must read zeroes after a discard, or else they would differ.
     fn discards(&self) -> bool {
         self.images.iter().flatten().all(|image| image.data.features().discard_zeroes)
     }
 }
 
-/// On the thread that it is called on.
+/// A weak reference to a callback, for use on its own thread.
 type Weak2 = std::rc::Weak<dyn Called>;
 
 impl BlockDevice for Copies {

@@ -1,55 +1,56 @@
-//! How fast images get what they lack: as fast as they can while nobody uses the device, and otherwise so slowly that users hardly wait.
+//! Paces the resync: at full speed while the device is idle, and otherwise slowly enough that users hardly wait.
 //!
 //! ```text
 //!   nobody else:  ▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮   regions side by side
 //!   users:        ▮▮······▮▮······▮▮····   one region, to its end, and then nothing for longer than that took
 //! ```
 //!
-//! There is no pause within a region: who writes to it waits for its end.
+//! The resync never pauses within a region, because writes to that region wait until it is copied.
 
 use std::time::Duration;
 
 use base::Mono;
 
-/// Somebody who came that recently may come again.
+/// The device counts as busy for this long after the last user I/O.
 const LULL: Duration = Duration::from_secs(1);
-/// How much longer than a region users are alone after it.
+/// On a busy device, the pause after a region is this many times as long as its copy took.
 const REST: u32 = 3;
 
-/// Bytes a second.
+/// Resync rate limits, in bytes per second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rates {
-    /// Beside users, it goes on that fast all the same, as far as the disks can.
+    /// The minimum rate despite user I/O, if the disks can sustain it.
     pub least: u64,
-    /// No faster than this, also where nobody uses the device; none: as fast as it can.
+    /// The maximum rate, even on an idle device. `None` means no limit.
     pub most: Option<u64>,
 }
 
 impl Default for Rates {
-    /// The kernel's raids have the same limit below (md(4), `speed_limit_min`).
+    /// The default minimum is the kernel's (md(4), `speed_limit_min`).
     fn default() -> Rates {
         Rates { least: 1000 << 10, most: None }
     }
 }
 
-/// See the module.
+/// The state of the resync rate limiter.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Pace {
-    /// When somebody used the device last.
+    /// The time of the last user I/O.
     used: Option<Mono>,
-    /// Of the regions that are copied: when the first one began, and the bytes of all.
+    /// The start time and total size of the current burst of copies.
     turn: Option<(Mono, u64)>,
-    /// Nothing begins before.
+    /// No region starts before this time.
     rests: Option<Mono>,
 }
 
 impl Pace {
-    /// Somebody uses the device.
+    /// Records user I/O.
     pub fn is_used(&mut self, now: Mono) {
         self.used = Some(now);
     }
 
-    /// Whether a region of so many `bytes` may begin, beside `open` ones. If not: from when on it may, or once the others are over.
+    /// Checks whether a region of `bytes` may start while `open` others are being copied. If not, returns the time at which it
+    /// may, or `None` if it must wait for the others.
     pub fn begin(&mut self, now: Mono, rates: Rates, open: usize, bytes: u64) -> Result<(), Option<Mono>> {
         let has_users = self.used.is_some_and(|used| now.since(used) < LULL);
         if !has_users && rates.most.is_none() {
@@ -82,7 +83,8 @@ mod tests {
 
     const REGION: u64 = 2 << 20;
 
-    /// Copies for a minute on a disk that takes so many bytes a second: bytes a second, and the part of the time in which it copies.
+    /// Simulates a minute of resync on a disk that transfers `disk` bytes per second. Returns the rate achieved and the fraction
+    /// of time spent copying.
     fn run(rates: Rates, has_users: bool, disk: u64) -> (u64, f64) {
         let (mut pace, mut now, end) =
             (Pace::default(), Mono::from_nanos(1), Mono::from_nanos(60_000_000_001));
@@ -109,7 +111,7 @@ mod tests {
         assert!(speed > disk * 9 / 10 && busy > 0.9, "{speed}, {busy}");
         let (speed, busy) = run(usual, true, disk);
         assert!(speed > disk / 5 && busy < 0.3, "{speed}, {busy}");
-        // A disk so slow that a quarter of it would be too little.
+        // This disk is so slow that a quarter of its rate is below the minimum.
         let (speed, _) = run(usual, true, 2 << 20);
         assert!(speed > 950 << 10, "{speed}");
         for has_users in [false, true] {

@@ -1,7 +1,7 @@
-//! What is known of the images: which of them count, which regions may differ, and who is at work where.
+//! The state of a mirrored device: which images are in sync, which regions may differ, and which I/O is in flight.
 //!
-//! A region is *stale* where images may differ, and *marked* while the log on the disks says that they may: from before the first write
-//! until all images have it on their media. Only regions that are not marked are taken for the same after a crash.
+//! A region is *stale* if its images may differ. It is *marked* while the on-disk log says that they may: from before the first
+//! write until all images have that write on stable storage. After a crash, only unmarked regions are assumed to be in sync.
 
 use std::ops::Range;
 
@@ -9,84 +9,85 @@ use block::IoError;
 
 use super::bits::Bits;
 
-/// Images of one device.
+/// The maximum number of images of a device.
 pub const IMAGES_MAX: usize = 32;
-/// Regions that are copied at a time.
+/// The maximum number of regions that are copied concurrently.
 const COPIED_AT_ONCE_MAX: usize = 4;
-/// Copies that one flush covers.
+/// The number of copied regions that triggers a flush.
 const UNFLUSHED_MAX: usize = 64;
 
-/// What an image is good for.
+/// The state of an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// It has all that anybody was told of.
+    /// The image is in sync: it has all completed writes.
     Counts,
-    /// It gets what it lacks.
+    /// The image is being resynced.
     Recovering,
-    /// It lacks something, and gets nothing any more.
+    /// The image has missed data, and receives no more writes.
     Failed,
-    /// It is not there.
+    /// The image is not present.
     Missing,
 }
 
-/// Images by their numbers.
+/// A bit mask of image numbers.
 pub(crate) type Mask = u64;
 
 pub(crate) fn images(mask: Mask) -> impl Iterator<Item = usize> {
     (0..IMAGES_MAX).filter(move |image| mask >> image & 1 == 1)
 }
 
-/// Where a write goes; both empty: a flush.
+/// The bytes and regions that a write covers. Both are empty for a flush.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     pub bytes: Range<u64>,
     pub regions: Range<u32>,
 }
 
-/// Whether a write may begin.
+/// Whether a request may start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Begin {
-    /// On these images.
+    /// Start it on these images.
     Go(Mask),
-    /// For a mark or a copy that nobody asked for yet.
+    /// Wait, and notify the worker, because the request needs a mark or a copy that has not been requested yet.
     Mark,
     Wait,
     Refused(IoError),
 }
 
-/// What its user is told of a write.
+/// How a finished write is completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
     Told(Result<(), IoError>),
-    /// That it is done, once this version of the log is on the disks: an image lacks it.
+    /// An image missed the write. Complete it once this version of the log is on disk.
     Later(u64),
 }
 
-/// See the module.
+/// The state that all threads of a mirrored device share.
 #[derive(Debug)]
 pub(crate) struct State {
     pub standings: Vec<Standing>,
     pub regions: u32,
     pub stale: Bits,
-    /// Of a device with a log: what that says, or is about to say.
+    /// The regions that the log marks or is about to mark, if the device has a log.
     pub marked: Bits,
     pub has_log: bool,
-    /// Regions whose marks somebody waits for, and those of them that are being written.
+    /// The regions whose marks writes are waiting for. `marking` holds those whose marks are being written.
     pub asked: Bits,
     pub marking: Bits,
-    /// Written since they were looked at for their marks.
+    /// The regions written since the last check for idle marks.
     pub touched: Bits,
     under_way: Vec<Place>,
-    /// Somebody waits for the end of another write.
+    /// A write is waiting for another write to finish.
     is_awaited: bool,
     pub copying: Vec<u32>,
-    /// Copied, but not on all media yet.
+    /// The regions that are copied but not yet on stable storage in all images.
     unflushed: Vec<u32>,
-    /// Stale regions that somebody wants to read.
+    /// The stale regions that reads are waiting for.
     pub urgent: Bits,
-    /// Could not be read from any image that has them.
+    /// The regions that could not be read from any up-to-date image.
     pub unreadable: Bits,
-    /// Of what the log has to say, of what it says on the disks, and the one with the last failure.
+    /// The current version of the log. `noted` is the version on disk, and `failed` is the version that records the last image
+    /// failure.
     pub version: u64,
     pub noted: u64,
     failed: u64,
@@ -123,17 +124,17 @@ impl State {
         all.fold(0, |mask, (image, _)| mask | 1 << image)
     }
 
-    /// Those that get writes.
+    /// Returns the images that receive writes.
     pub fn live(&self) -> Mask {
         self.with(Standing::Counts) | self.with(Standing::Recovering)
     }
 
-    /// Those that have the latest of these regions, the best one first.
+    /// Returns the images that have the latest data of these regions, best first.
     pub fn readable(&self, regions: Range<u32>) -> Mask {
         if self.stale.any(regions) { self.with(Standing::Counts) } else { self.live() }
     }
 
-    /// Those that may be read anywhere. None: it depends on the region.
+    /// Returns the images that can serve reads of any region, or an empty mask if that depends on the region.
     pub fn readable_everywhere(&self) -> Mask {
         let counts = self.with(Standing::Counts);
         match counts.count_ones() {
@@ -143,8 +144,8 @@ impl State {
         }
     }
 
-    /// Whether regions may be read now. Where images that count may differ, a write was under way when the power went: what a user sees of
-    /// it has to stay, also if the image fails that has it. So the others get it first.
+    /// Checks whether a read may start. If in-sync images may differ in a region, a write was in flight during a crash. Data that
+    /// a user has read must survive the failure of the image that supplied it, so the region is resynced first.
     pub fn begin_read(&mut self, place: &Place) -> Begin {
         if self.with(Standing::Counts).count_ones() < 2 {
             return Begin::Go(self.readable(place.regions.clone()));
@@ -168,14 +169,14 @@ impl State {
         if let Some(error) = self.broken {
             return Begin::Refused(error);
         }
-        // Of two writes to the same bytes, images could else have different ones.
+        // Serialize overlapping writes, because the images could otherwise apply them in different orders.
         let meets = |other: &Place| other.bytes.start < bytes.end && bytes.start < other.bytes.end;
         if self.copying.iter().any(|region| regions.contains(region)) || self.under_way.iter().any(meets) {
             self.is_awaited = true;
             return Begin::Wait;
         }
         if self.has_log {
-            // Who is away has to be noted first, too.
+            // Missing images must also be recorded in the log before the first write.
             let (mut is_marked, mut is_new) = (self.noted > 0, false);
             for region in regions.clone().filter(|region| !self.marked.get(*region)) {
                 is_marked = false;
@@ -190,7 +191,7 @@ impl State {
         Begin::Go(self.live())
     }
 
-    /// A write or a flush is done, but for the images in `failed`.
+    /// Records that a write or flush has finished, and failed on the images in `failed`.
     pub fn end(&mut self, place: &Place, went_to: Mask, failed: Mask, error: Option<IoError>) -> End {
         let regions = &place.regions;
         if let Some(at) = self.under_way.iter().position(|other| other == place) {
@@ -201,7 +202,7 @@ impl State {
             self.unreadable.set(region, false);
         }
         if self.with(Standing::Counts) & went_to & !failed == 0 {
-            // Who has it and who has not is not known; the images have to be the same again.
+            // It is unknown which images have the write, so the regions must be resynced.
             regions.clone().for_each(|region| _ = self.stale.set(region, true));
             self.unflushed.retain(|region| !regions.contains(region));
             return End::Told(Err(error.unwrap_or_else(|| block::IoErrorKind::Gone.into())));
@@ -216,12 +217,12 @@ impl State {
         }
     }
 
-    /// Whether somebody waited for a write to end.
+    /// Whether a write or a copy is waiting for a write to finish.
     pub fn was_awaited(&mut self) -> bool {
         std::mem::take(&mut self.is_awaited) || !self.copying.is_empty()
     }
 
-    /// An image is not used any more, unless it is the last one that counts.
+    /// Marks an image as failed, unless it is the last one in sync.
     pub fn fail(&mut self, image: usize) {
         let (counts, one) = (self.with(Standing::Counts), 1 << image);
         if self.live() & one == 0 || counts == one {
@@ -234,7 +235,7 @@ impl State {
         }
     }
 
-    /// The next region to be copied, and whether somebody waits to read it.
+    /// Returns the next region to copy, and whether a read is waiting for it.
     pub fn next_copy(&self) -> Option<(u32, bool)> {
         if self.copying.len() >= COPIED_AT_ONCE_MAX || self.live().count_ones() < 2 {
             return None;
@@ -246,17 +247,17 @@ impl State {
         urgent.or_else(|| self.stale.iter().find(is_next).map(|region| (region, false)))
     }
 
-    /// It is copied: writes are kept from it from now on.
+    /// Starts the copy of a region, which blocks new writes to it.
     pub fn begin_copy(&mut self, region: u32) {
         self.copying.push(region);
     }
 
-    /// Whether nobody writes to a region that is to be copied.
+    /// Whether a region has no writes in flight.
     pub fn is_quiet(&self, region: u32) -> bool {
         !self.under_way.iter().any(|place| place.regions.contains(&region))
     }
 
-    /// A region is the same on all images, or could not be read.
+    /// Records that a region has been copied to all images, or could not be read.
     pub fn copied(&mut self, region: u32, is_read: bool) {
         self.copying.retain(|other| *other != region);
         self.touched.set(region, true);
@@ -268,7 +269,7 @@ impl State {
         }
     }
 
-    /// Copies that are to be flushed now: somebody waits for one, there are many, or no others are to be made.
+    /// Returns the copied regions if a flush is due: a read is waiting for one, there are many, or no more copies follow.
     pub fn to_flush(&self) -> Vec<u32> {
         let is_urgent = self.unflushed.iter().any(|region| self.urgent.get(*region));
         let is_last = self.copying.is_empty() && self.next_copy().is_none();
@@ -276,7 +277,7 @@ impl State {
         if is_due { self.unflushed.clone() } else { Vec::new() }
     }
 
-    /// Those are on the media of all images that get writes.
+    /// Records that these copied regions are on stable storage in all live images.
     pub fn flushed(&mut self, copies: &[u32]) {
         for region in copies.iter().filter(|region| self.unflushed.contains(region)) {
             self.stale.set(*region, false);
@@ -285,12 +286,12 @@ impl State {
         self.unflushed.retain(|region| !copies.contains(region));
     }
 
-    /// A region is not copied now: writes go on.
+    /// Abandons the copy of a region, which unblocks writes to it.
     pub fn leave(&mut self, region: u32) {
         self.copying.retain(|other| *other != region);
     }
 
-    /// Images that lack nothing any more count. Whether there are new ones.
+    /// Marks recovering images as in sync once no region is stale. Returns whether any image changed.
     pub fn promote(&mut self) -> bool {
         let recovering = self.with(Standing::Recovering);
         if self.stale.count() > 0 || recovering == 0 {
@@ -301,7 +302,8 @@ impl State {
         true
     }
 
-    /// Marked regions that nobody wrote to since this was asked last. With an image away they stay: they say what it lacks.
+    /// Returns the marked regions that have not been written since the last call. Returns none unless all images are in sync,
+    /// because the marks record what an absent image has missed.
     pub fn idle(&mut self) -> Vec<u32> {
         let is_whole = self.standings.iter().all(|standing| *standing == Standing::Counts);
         let is_idle =
@@ -311,8 +313,8 @@ impl State {
         idle
     }
 
-    /// Takes the marks of regions away that all images have on their media, but for those that were written meanwhile.
-    /// Gives the others.
+    /// Clears the marks of regions that all images have on stable storage, unless they were written in the meantime. Returns the
+    /// regions that were cleared.
     pub fn unmark(&mut self, mut idle: Vec<u32>) -> Vec<u32> {
         idle.retain(|region| {
             let is_idle = !self.touched.get(*region) && self.is_quiet(*region) && !self.stale.get(*region);

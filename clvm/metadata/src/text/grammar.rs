@@ -1,4 +1,4 @@
-//! The grammar, as rules of nom.
+//! The grammar, as nom parsers.
 //!
 //! ```text
 //! entry    = key ( "{" entries "}" | "=" ( value | "[" { value [","] } "]" ) )
@@ -9,7 +9,7 @@
 //! comment  = "#" up to the end of the line
 //! ```
 //!
-//! Entries and their sections are put together by [`super::Reader`].
+//! [`super::Reader`] assembles the entries into sections.
 
 use std::borrow::Cow;
 
@@ -23,7 +23,7 @@ use nom::{Err, IResult, Parser};
 
 use super::{Item, Value};
 
-/// What is wrong, and what would be right; empty where another rule may fit.
+/// A parse error message. It is empty if another rule may still match.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Wrong(pub Cow<'static, str>);
 
@@ -43,15 +43,15 @@ pub(super) fn wrong<T>(what: impl Into<Cow<'static, str>>) -> Result<T, Err<Wron
     Err(Err::Failure(Wrong(what.into())))
 }
 
-/// What begins with a key.
+/// The start of an entry: a section or a field.
 #[derive(PartialEq)]
 pub(super) enum Head<'t> {
     Section(Cow<'t, str>),
-    /// With whether there is no blank before the sign.
+    /// A field's key and value, and whether `=` follows the key without whitespace.
     Field(Cow<'t, str>, Item<'t>, bool),
 }
 
-/// A key, and its value if it is no section.
+/// Parses a key and, unless it opens a section, its value.
 pub(super) fn head(text: &str) -> Parsed<'_, Head<'_>> {
     let (after, key) = key(text)?;
     let is_tight = after.starts_with('=');
@@ -75,7 +75,8 @@ fn key(text: &str) -> Parsed<'_, Cow<'_, str>> {
     }
 }
 
-/// Letters up to a blank or one of `ends`. All of these are ASCII, so that bytes can be looked at: texts are megabytes long.
+/// Parses a word up to whitespace or one of `ends`. All terminators are ASCII, so it scans bytes, which matters for texts of
+/// several megabytes.
 fn word<'t>(ends: &'static [u8]) -> impl Parser<&'t str, Output = &'t str, Error = Wrong> {
     move |text: &'t str| {
         let is_end = |byte: &u8| byte.is_ascii_whitespace() || ends.contains(byte);
@@ -86,7 +87,7 @@ fn word<'t>(ends: &'static [u8]) -> impl Parser<&'t str, Output = &'t str, Error
     }
 }
 
-/// Blanks, ends of lines and comments.
+/// Skips whitespace, line breaks and comments.
 pub(super) fn blanks(text: &str) -> Parsed<'_, ()> {
     let mut rest = text.trim_ascii_start();
     while rest.starts_with('#') {
@@ -95,7 +96,7 @@ pub(super) fn blanks(text: &str) -> Parsed<'_, ()> {
     Ok((rest, ()))
 }
 
-/// The words of a comment.
+/// Parses a comment and returns its text.
 pub(super) fn comment(text: &str) -> Parsed<'_, &str> {
     preceded(char('#'), take_till(|c| c == '\n')).parse(text)
 }
@@ -140,7 +141,7 @@ fn float<'t>(
     }
 }
 
-/// Between `"`, without its backslashes.
+/// Parses a double-quoted string and removes its escapes.
 fn string(text: &str) -> Parsed<'_, Cow<'_, str>> {
     let Some(inside) = text.strip_prefix('"') else {
         return Err(Err::Error(Wrong::default()));
@@ -175,7 +176,7 @@ fn plain_string(text: &str) -> Parsed<'_, Cow<'_, str>> {
     delimited(char('\''), inside, char('\'')).parse(text)
 }
 
-/// `[value, value]`. How many are on a line is told by the first line that has any.
+/// Parses `[value, value]`. The first line with values determines the number of values per line.
 fn list(text: &str) -> Parsed<'_, Item<'_>> {
     let (mut rest, _) = char('[').parse(text)?;
     let is_broken = rest.trim_start_matches([' ', '\t']).starts_with('\n');
@@ -195,7 +196,7 @@ fn list(text: &str) -> Parsed<'_, Item<'_>> {
     }
 }
 
-/// The first letters of a text, for messages.
+/// Returns the first characters of a text, for error messages.
 fn shown(text: &str) -> String {
     if text.is_empty() {
         return "the end of the text".to_owned();

@@ -1,15 +1,15 @@
-//! LVM2's text format: sections of fields, with nothing lost between reading and writing.
+//! LVM2's text format: sections of fields. Reading and writing it loses nothing.
 //!
-//! | part | what it is |
+//! | part | purpose |
 //! |---|---|
-//! | [`Section`], [`Entry`] | a text as a tree, for what nobody here knows the meaning of |
-//! | `grammar` | the rules |
-//! | `usual` | a short way through them, for entries as lvm2 writes them on a disk |
-//! | `reader` | one entry after the other, with the place of each error; [`crate::VolumeGroup`] reads without a tree |
-//! | `printer` | writes as lvm2 does: plain on disk, with indents and comments in a backup file |
+//! | [`Section`], [`Entry`] | a text as a tree, for entries whose meaning is unknown |
+//! | `grammar` | the parser rules |
+//! | `usual` | a fast path for entries in the form that lvm2 writes to disk |
+//! | `reader` | reads entry by entry, with the position of each error; [`crate::VolumeGroup`] uses it without building a tree |
+//! | `printer` | writes like lvm2: plain on disk, with indentation and comments in a backup file |
 //!
-//! A comment is an entry whose key is `#`. Blank lines and the lines of a list are noted, so that what lvm2 wrote on a disk comes out
-//! as the same bytes. Backup files have comments about sizes, which are made anew.
+//! A comment is an entry whose key is `#`. Blank lines and the line breaks in lists are recorded, so lvm2's on-disk text is
+//! reproduced byte for byte. The comments about sizes in backup files are regenerated.
 
 mod grammar;
 mod printer;
@@ -26,47 +26,47 @@ pub(crate) use reader::{Next, Reader};
 #[cfg(feature = "fuzzing")]
 pub(crate) use usual::agrees;
 
-/// Sections within sections.
+/// The maximum nesting depth of sections.
 pub const DEPTH_MAX: usize = 16;
 
 /// The key of a comment.
 pub const COMMENT: &str = "#";
 
-/// What is between `{` and `}`, or a whole text.
+/// The entries between `{` and `}`, or a whole text.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Section<'t> {
-    /// In their order.
+    /// The entries, in order.
     pub entries: Vec<Entry<'t>>,
-    /// A blank line comes before the end.
+    /// A blank line precedes the end of the section.
     pub is_spaced: bool,
 }
 
 /// A field, a section or a comment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry<'t> {
-    /// Its name.
+    /// The entry's name.
     pub key: Cow<'t, str>,
-    /// What it is.
+    /// The entry's contents.
     pub item: Item<'t>,
-    /// Where it is.
+    /// The entry's position relative to the previous one.
     pub place: Line,
-    /// `key=value`: the settings of a cache's policy have no blanks, and a tab before them on a disk, too.
+    /// The entry is written as `key=value`. Cache policy settings have no spaces, and are indented with a tab even on disk.
     pub is_tight: bool,
 }
 
-/// An entry whose meaning is not known, and where it stood among those of its section.
+/// An unrecognized entry, with its position in its section.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unknown {
-    /// So many entries came before it.
+    /// The number of entries before it.
     pub at: usize,
-    /// What it is.
+    /// The entry.
     pub entry: Entry<'static>,
 }
 
-/// Where an entry stands.
+/// The position of an entry relative to the previous one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Line {
-    /// Beside the one before; only a comment does so.
+    /// On the same line. Only comments are placed there.
     Same,
     /// On the next line.
     #[default]
@@ -75,18 +75,18 @@ pub enum Line {
     Spaced,
 }
 
-/// See [`Entry`].
+/// The contents of an [`Entry`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item<'t> {
     /// `key {`
     Section(Section<'t>),
-    /// `key = value`, or the words of a comment.
+    /// `key = value`, or the text of a comment.
     Value(Value<'t>),
     /// `key = [value, value]`
     List {
         /// The values.
         values: Vec<Value<'t>>,
-        /// So many of them on each line; 0: all on that of the key.
+        /// The number of values per line, or 0 if all are on the key's line.
         per_line: u8,
     },
 }
@@ -94,42 +94,42 @@ pub enum Item<'t> {
 /// A value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value<'t> {
-    /// A whole number.
+    /// An integer.
     Int(i64),
-    /// Another number, as it is written.
+    /// A floating-point number, as it was written.
     Float(Cow<'t, str>),
-    /// Without quotes and escapes.
+    /// A string, without quotes and escapes.
     Text(Cow<'t, str>),
 }
 
-/// What is wrong with a text, and where.
+/// An error in a text, with its position.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("line {line}: {what}")]
 pub struct TextError {
-    /// From 1 on.
+    /// The line number, starting at 1.
     pub line: usize,
-    /// What is wrong, and what would be right.
+    /// What is wrong, and what was expected.
     pub what: String,
 }
 
 impl Section<'_> {
-    /// Reads a whole text.
+    /// Parses a whole text.
     ///
     /// # Errors
-    /// It is not of this format, or has more than [`DEPTH_MAX`] sections within each other.
+    /// The syntax is invalid, or sections are nested more than [`DEPTH_MAX`] deep.
     pub fn parse(text: &str) -> Result<Section<'_>, TextError> {
         // Some editors put a byte order mark before a text.
         Reader::new(text.strip_prefix('\u{feff}').unwrap_or(text)).rest_of_section()
     }
 
-    /// The text as it would be on a disk.
+    /// Formats the text in its on-disk form.
     pub fn print(&self) -> String {
         let mut printer = Printer::new(Form::Disk, 0);
         printer.section(self);
         printer.finish()
     }
 
-    /// The same with its own strings.
+    /// Converts all borrowed strings to owned ones.
     pub fn into_owned(self) -> Section<'static> {
         let entries = self.entries.into_iter().map(Entry::into_owned).collect();
         Section { entries, is_spaced: self.is_spaced }
@@ -137,7 +137,7 @@ impl Section<'_> {
 }
 
 impl Entry<'_> {
-    /// Takes away the comments inside: those of a backup file are about what stands beside them, and are not for a disk.
+    /// Removes all nested comments. Those in a backup file annotate the values next to them, and do not belong on disk.
     pub fn forget_comments(&mut self) {
         if let Item::Section(section) = &mut self.item {
             section.entries.retain(|entry| entry.key != COMMENT);
@@ -145,7 +145,7 @@ impl Entry<'_> {
         }
     }
 
-    /// The same with its own strings.
+    /// Converts all borrowed strings to owned ones.
     pub fn into_owned(self) -> Entry<'static> {
         let item = match self.item {
             Item::Section(section) => Item::Section(section.into_owned()),
@@ -159,7 +159,7 @@ impl Entry<'_> {
 }
 
 impl Value<'_> {
-    /// The same with its own string.
+    /// Converts a borrowed string to an owned one.
     pub fn into_owned(self) -> Value<'static> {
         match self {
             Value::Int(number) => Value::Int(number),
