@@ -1,4 +1,4 @@
-//! The label of a PV: one sector that says whose it is and where its areas are.
+//! The PV label: one sector that identifies the PV and locates its areas.
 //!
 //! ```text
 //!   0  LABELONE, sector, checksum of all after it, place of the PV header, "LVM2 001"

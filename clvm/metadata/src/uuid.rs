@@ -1,4 +1,4 @@
-//! The names that PVs, VGs and LVs keep for life.
+//! The UUIDs that permanently identify PVs, VGs and LVs.
 
 use std::fmt;
 use std::ops::Range;
@@ -7,55 +7,55 @@ use std::str::FromStr;
 use base::Entropy;
 use thiserror::Error;
 
-/// Characters of a UUID.
+/// The number of characters in a UUID.
 pub const UUID_BYTES: usize = 32;
 
-/// All that may be in one; random ones leave out the last two.
+/// The valid characters. Random UUIDs do not use the last two.
 const LETTERS: &[u8; 64] = b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ!#";
-/// How they are shown.
+/// The lengths of the dash-separated groups in the text form.
 const GROUPS: [usize; 7] = [6, 4, 4, 4, 4, 4, 6];
 const SHOWN_BYTES: usize = UUID_BYTES + GROUPS.len() - 1;
 
-/// 32 characters of 64.
+/// An LVM2 UUID: 32 characters from an alphabet of 64.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Uuid([u8; UUID_BYTES]);
 
-/// Why a text or bytes are no UUID.
+/// Why a UUID is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum UuidError {
     /// It is too short or too long.
     #[error("a UUID has 32 letters and digits, and {0} were found")]
     Length(usize),
-    /// A character that none has.
+    /// It contains an invalid character.
     #[error("a UUID is made of letters, digits, ! and #, and {0:?} was found")]
     Letter(char),
 }
 
 impl Uuid {
-    /// Stands where none has been given yet.
+    /// A placeholder for a UUID that has not been assigned yet.
     pub const NONE: Uuid = Uuid([b'0'; UUID_BYTES]);
 
-    /// A new one.
+    /// Generates a random UUID.
     pub fn random(entropy: &mut (impl Entropy + ?Sized)) -> Uuid {
         let letters = LETTERS.len() as u64 - 2;
         Uuid(std::array::from_fn(|_| LETTERS[entropy.below(letters) as usize]))
     }
 
-    /// From the bytes of a header.
+    /// Validates the bytes from an on-disk header.
     pub fn from_bytes(bytes: [u8; UUID_BYTES]) -> Result<Uuid, UuidError> {
-        // Without a branch for each: nobody can foresee them.
+        // Avoid a branch per byte, because such branches are unpredictable.
         if bytes.iter().fold(true, |all, byte| all & is_letter(*byte)) {
             return Ok(Uuid(bytes));
         }
         Err(UuidError::Letter(bytes.into_iter().find(|byte| !is_letter(*byte)).unwrap_or_default().into()))
     }
 
-    /// As a header has it.
+    /// Returns the bytes as stored in an on-disk header.
     pub fn as_bytes(&self) -> &[u8; UUID_BYTES] {
         &self.0
     }
 
-    /// With dashes, as text: 38 characters.
+    /// Appends the 38-character text form with dashes.
     pub(crate) fn push_to(&self, out: &mut String) {
         let mut shown = [b'-'; SHOWN_BYTES];
         groups().for_each(|(own, theirs)| shown[theirs].copy_from_slice(&self.0[own]));
@@ -63,7 +63,7 @@ impl Uuid {
     }
 }
 
-/// Where each group is: without dashes, and with them.
+/// Returns the range of each group, without and with dashes.
 #[inline(always)]
 fn groups() -> impl Iterator<Item = (Range<usize>, Range<usize>)> {
     (0..GROUPS.len()).map(|dashes| {
@@ -80,7 +80,7 @@ fn is_letter(byte: u8) -> bool {
 impl FromStr for Uuid {
     type Err = UuidError;
 
-    /// Dashes may be anywhere, as for lvm2.
+    /// As in lvm2, dashes may appear anywhere.
     fn from_str(text: &str) -> Result<Uuid, UuidError> {
         let (mut bytes, mut count) = ([0; UUID_BYTES], 0);
         if let Ok(shown) = <&[u8; SHOWN_BYTES]>::try_from(text.as_bytes()) {

@@ -1,4 +1,4 @@
-//! One thread's copies into one store: what is sent after what.
+//! One thread's copy-on-write operations into one store, and the order of their I/O.
 //!
 //! ```text
 //!   read the origin ─▶ write the store, and areas that nobody reads yet ─▶ flush ─▶ the area that makes it true, forced ─▶ settled
@@ -15,40 +15,40 @@ use block::{Buf, Bufs, Caller, Channel, Complete, IoError, IoErrorKind, Op, Pool
 use crate::store::{Begin, Store};
 use crate::table::Plan;
 
-/// Bytes of one request.
+/// The maximum size of one request.
 const PART_BYTES: u64 = 1 << 20;
-/// The token of what is no part of the content.
+/// The completion token of requests that do not carry chunk data.
 const WHOLE: u64 = u64::MAX;
 
-/// Who has requests that wait for copies.
+/// The owner of the requests that wait for copies.
 pub(crate) trait Waits {
-    /// Some of them may go on.
+    /// A copy has finished, so some requests may proceed.
     fn copied(&self);
-    /// A chunk cannot be copied; the state that is kept is as good as before.
+    /// A chunk could not be copied. The snapshot is still valid.
     fn failed(&self, chunk: u64, why: IoError);
 }
 
-/// What a copy is made for.
+/// The reason for a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// The origin is written to: that goes on at any price.
+    /// A write to the origin. It must proceed, even if that invalidates the snapshot.
     Origin,
-    /// The snapshot itself is written to.
+    /// A write to the snapshot itself.
     Snapshot,
 }
 
-/// What became of the wish to copy.
+/// The outcome of starting a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Started {
-    /// The owner hears of it.
+    /// A copy is in progress, and the owner will be notified.
     Waits,
-    /// Another thread was faster.
+    /// Another thread has already copied the chunks.
     Settled,
-    /// The owner heard why it is not possible.
+    /// The copy is impossible, and the owner has been told why.
     Failed,
 }
 
-/// See the module.
+/// The state machine that copies origin chunks into one store, on one thread.
 pub(crate) struct Copier {
     me: Weak<Copier>,
     pub store: Arc<Store>,
@@ -69,7 +69,7 @@ enum Step {
     Invalidate(IoError),
 }
 
-/// Chunks that follow each other on both sides.
+/// A run of chunks that is contiguous both on the origin and in the store.
 struct Part {
     old: u64,
     new: u64,
@@ -81,20 +81,20 @@ struct Work {
     parts: Vec<Part>,
     step: Step,
     open: usize,
-    /// The origin could not be read there.
+    /// The chunk that could not be read from the origin, and the error.
     unread: Option<(u64, IoError)>,
-    /// The store failed.
+    /// The error from the store, if it failed.
     broken: Option<IoError>,
 }
 
-/// What the end of a step leads to.
+/// What follows the end of a step.
 enum Next {
     Send(Vec<(u64, Request)>),
     Settled,
     Failed(u64, IoError),
 }
 
-/// What a copier needs of its thread.
+/// The per-thread resources that a copier needs.
 pub(crate) struct Ways {
     pub origin: Rc<dyn Channel>,
     pub device: Rc<dyn Channel>,
@@ -119,7 +119,7 @@ impl Copier {
         })
     }
 
-    /// Begins to copy some of these chunks, if nobody is at work.
+    /// Starts copying some of these chunks, unless a copy is already in progress.
     pub fn start(&self, wanted: impl Iterator<Item = Range<u64>> + Clone) -> Started {
         if self.work.borrow().is_some() {
             return Started::Waits;

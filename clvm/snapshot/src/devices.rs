@@ -1,4 +1,4 @@
-//! The volumes that users see: an origin, and its snapshots.
+//! The user-visible devices: an origin and its snapshots.
 
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
@@ -14,7 +14,7 @@ use crate::door::Door;
 use crate::pieces::Pieces;
 use crate::store::Store;
 
-/// A volume with snapshots: what is overwritten is copied to their stores first.
+/// A volume with snapshots. Data is copied to their stores before it is overwritten.
 #[derive(Debug)]
 pub struct Origin {
     below: Arc<dyn BlockDevice>,
@@ -22,7 +22,7 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// That on `below`, with the stores of all of its snapshots.
+    /// Creates an origin on `below`, with the stores of all its snapshots.
     pub fn new(below: Arc<dyn BlockDevice>, stores: Vec<Arc<Store>>) -> Origin {
         Origin { below, stores }
     }
@@ -79,14 +79,14 @@ impl Channel for OriginChannel {
     fn submit(&self, request: Request) {
         match request.op {
             Op::Read | Op::Flush | Op::Map => self.below.submit(request),
-            // A discard is only a hint. Users who opened the volume before its first snapshot still send it.
+            // A discard is only a hint. Users that opened the volume before its first snapshot still send discards.
             Op::Discard => self.completions.push(request, Ok(())),
             Op::Write { .. } | Op::WriteZeroes { .. } => self.door.submit(request),
         }
     }
 }
 
-/// The state of a volume at the moment when its store was made, and what was written to it since.
+/// A writable snapshot: the volume's contents when the store was created, plus later writes to the snapshot.
 #[derive(Debug)]
 pub struct Snapshot {
     origin: Arc<dyn BlockDevice>,
@@ -94,7 +94,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// That in `store`, of the volume on `origin`: what [`Origin`] has below, not that itself.
+    /// Creates the snapshot in `store`. `origin` is the device below the [`Origin`], not the `Origin` itself.
     pub fn new(origin: Arc<dyn BlockDevice>, store: Arc<Store>) -> Snapshot {
         Snapshot { origin, store }
     }
@@ -139,7 +139,7 @@ impl BlockDevice for Snapshot {
         }))
     }
 
-    /// It keeps its size.
+    /// Does nothing, because a snapshot never changes size.
     fn watch(&self, _: Weak<dyn ResizeWatcher>) {}
 }
 

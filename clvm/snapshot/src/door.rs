@@ -1,4 +1,4 @@
-//! Lets changes through once what they overwrite was copied.
+//! The I/O gate that holds back writes until the data that they overwrite has been copied.
 //!
 //! ```text
 //!   change ─▶ its chunks are in all stores? ── yes ──▶ below
@@ -16,7 +16,7 @@ use block::{Called, Channel, ChannelContext, CompletionQueue, IoError, IoErrorKi
 use crate::copier::{Cause, Copier, Started, Waits, Ways};
 use crate::store::Store;
 
-/// See the module.
+/// One thread's copy-on-write gate.
 pub(crate) struct Door {
     copiers: Vec<Rc<Copier>>,
     below: Rc<dyn Channel>,
@@ -24,7 +24,7 @@ pub(crate) struct Door {
     waiting: RefCell<VecDeque<Waiting>>,
 }
 
-/// A change of which all stores have what lies before `next`.
+/// A waiting write. All stores already have its chunks before offset `next`.
 struct Waiting {
     request: Request,
     next: u64,
@@ -36,7 +36,7 @@ fn chunks(store: &Store, bytes: Range<u64>) -> Range<u64> {
 }
 
 impl Door {
-    /// A door before `below`. Copies are read from `origin`.
+    /// Creates a gate in front of `below`. Chunks to copy are read from `origin`.
     pub fn new(
         stores: &[Arc<Store>],
         cause: Cause,
@@ -64,7 +64,7 @@ impl Door {
         Ok(door)
     }
 
-    /// The first byte of the range whose content is missing in a store.
+    /// Returns the offset of the first chunk in the range that some store does not have yet.
     fn missing(&self, start: u64, end: u64) -> Option<u64> {
         let missing = |copier: &Rc<Copier>| {
             let Range { start, end } = chunks(&copier.store, start..end);
@@ -73,7 +73,7 @@ impl Door {
         self.copiers.iter().filter_map(missing).min()
     }
 
-    /// Does what has become possible.
+    /// Submits the writes that may proceed, and starts copies for the others.
     fn advance(&self) {
         loop {
             let mut settled = Vec::new();

@@ -1,4 +1,4 @@
-//! For tests/fuzz: a store whose bytes anybody could have written.
+//! The fuzz target (tests/fuzz) for stores with arbitrary contents.
 
 use std::sync::Arc;
 
@@ -6,15 +6,15 @@ use block::{Buf, IoError, IoErrorKind, MemoryDevice};
 
 use crate::{Ask, Health, SECTOR_BYTES, Store};
 
-/// Bytes of the store's device, and of the volume.
+/// The size of both the store's device and the volume.
 const SIZE: u64 = 4 << 20;
 
-/// Opens `input` as a store; what it says of each byte of the volume fits together.
+/// Opens `input` as a store, and checks that it maps every byte of the volume consistently.
 ///
 /// # Panics
-/// It does not.
+/// The mapping is inconsistent.
 pub fn fuzz(input: &[u8]) {
-    // Changes and zeroes are what the disk is made of: most of a store says nothing.
+    // The disk is the input followed by zeroes, because most of a store is empty.
     let mut io = |ask: Ask<'_>| match ask {
         Ask::Read(at, _) if at >= SIZE => Err(IoError::at(IoErrorKind::OutOfRange, at)),
         Ask::Read(at, len) => {
@@ -37,7 +37,7 @@ pub fn fuzz(input: &[u8]) {
         assert!(piece.place.is_none_or(|place| place + piece.len <= SIZE), "{piece:?}");
         next += piece.len;
     }
-    // All of it goes back, as a merge takes it.
+    // Remove all exceptions, as a merge does.
     while let Some((_, _, len)) = store.with_table(|table| table.last_run(64)) {
         if store.with_table(|table| table.last_area()).is_some() {
             break;

@@ -1,58 +1,58 @@
-//! The first bytes of a store.
+//! The header of a COW store.
 
 use crate::{CHUNK_SECTORS_MAX, CHUNK_SECTORS_MIN};
 
-/// What is read and written of the first chunk: enough for each block size.
+/// How much of the first chunk is read and written. It is enough for any block size.
 pub const HEADER_BYTES: usize = 4096;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"SnAp");
 const VERSION: u32 = 1;
 
-/// What a store says of itself.
+/// The fields of a store's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// All that was overwritten is there.
+    /// The store holds everything that was overwritten.
     pub is_valid: bool,
-    /// What is copied at a time.
+    /// The chunk size, which is the unit of copying.
     pub chunk_sectors: u32,
 }
 
 /// Why a store cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
-    /// It is something else.
+    /// The magic number is wrong.
     #[error("it begins with {0:#010x}, which is no snapshot store; a new one begins with zeroes")]
     Foreign(u32),
-    /// Of a format that nobody knows.
+    /// The format version is unknown.
     #[error("its version is {0}; {VERSION} would be right")]
     Version(u32),
-    /// What is copied at a time.
+    /// The chunk size is invalid.
     #[error(
         "its chunks have {0} sectors; a power of two from {CHUNK_SECTORS_MIN} to {CHUNK_SECTORS_MAX} would be right"
     )]
     Chunk(u32),
-    /// There is no room for anything.
+    /// The device is too small to hold any data.
     #[error("it has {0} bytes, which is less than four chunks")]
     Small(u64),
-    /// An exception that no kernel writes.
+    /// An exception is invalid: no kernel would write it.
     #[error("exception {index} is of chunk {old} at {new}, which is {what}")]
     Exception {
-        /// Its place among all.
+        /// The exception's index.
         index: u64,
-        /// Chunk of the origin.
+        /// The chunk number on the origin.
         old: u64,
-        /// Chunk of the store.
+        /// The chunk number in the store.
         new: u64,
         /// What is wrong with it.
         what: &'static str,
     },
-    /// It could not be read or written.
+    /// The store could not be read or written.
     #[error("{0}")]
     Io(#[from] block::IoError),
 }
 
 impl Header {
-    /// Its bytes.
+    /// Encodes the header.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         let words = [MAGIC, self.is_valid.into(), VERSION, self.chunk_sectors];
@@ -62,10 +62,10 @@ impl Header {
         bytes
     }
 
-    /// Reads one; none: the store is new.
+    /// Decodes a header. Returns `None` if the store is new.
     ///
     /// # Errors
-    /// It is no header.
+    /// The bytes are not a valid header.
     pub fn decode(bytes: &[u8]) -> Result<Option<Header>, Unusable> {
         let word = |at: usize| {
             bytes.get(at..at + 4).and_then(|word| word.try_into().ok()).map_or(0, u32::from_le_bytes)

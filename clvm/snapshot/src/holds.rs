@@ -1,4 +1,4 @@
-//! Which bytes of a volume go from a store to the origin, and who writes to it meanwhile.
+//! Mutual exclusion between a merge and user writes to the range that is being merged.
 
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -6,15 +6,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use block::Caller;
 use slab::Slab;
 
-/// See the module.
+/// The range lock of a merging volume.
 #[derive(Debug, Default)]
 pub(crate) struct Holds(Mutex<Now>);
 
 #[derive(Debug, Default)]
 struct Now {
-    /// On their way.
+    /// The range that is being merged.
     held: Range<u64>,
-    /// Changes that are under way.
+    /// The user writes in flight.
     changes: Slab<Range<u64>>,
     waiting: Vec<Caller>,
 }
@@ -28,7 +28,7 @@ impl Holds {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a change; none: its bytes are on their way, and `caller` is called when they are there.
+    /// Registers a write. Returns `None` if it overlaps the range being merged, and calls `caller` once that range is released.
     pub fn enter(&self, bytes: Range<u64>, caller: &Caller) -> Option<usize> {
         let mut now = self.now();
         if meet(&now.held, &bytes) {
@@ -38,7 +38,7 @@ impl Holds {
         Some(now.changes.insert(bytes))
     }
 
-    /// A change is over.
+    /// Unregisters a finished write.
     pub fn leave(&self, change: usize) {
         let mut now = self.now();
         let bytes = now.changes.try_remove(change);
@@ -48,7 +48,8 @@ impl Holds {
         waiting.iter().for_each(Caller::call);
     }
 
-    /// Holds these bytes from now on. Whether no change of them is under way; `caller` is called when that may be.
+    /// Locks this range against new writes. Returns whether no write to it is in flight. If one is, `caller` is called when that
+    /// may have changed.
     pub fn hold(&self, bytes: &Range<u64>, caller: &Caller) -> bool {
         let mut now = self.now();
         now.held = bytes.clone();
@@ -59,7 +60,7 @@ impl Holds {
         is_free
     }
 
-    /// Nothing is on its way any more.
+    /// Releases the locked range, and wakes the waiting writes.
     pub fn let_go(&self) {
         let mut now = self.now();
         now.held = 0..0;

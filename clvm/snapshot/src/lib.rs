@@ -50,21 +50,21 @@ pub use merger::Merger;
 pub use merging::Merging;
 pub use store::{Figures, Health, Store};
 
-/// The unit in which volumes are told.
+/// The size of a sector, the unit of volume sizes.
 pub const SECTOR_BYTES: u64 = 512;
-/// 4 KiB.
+/// The smallest chunk size, 4 KiB.
 pub const CHUNK_SECTORS_MIN: u32 = 8;
-/// 512 KiB.
+/// The largest chunk size, 512 KiB.
 pub const CHUNK_SECTORS_MAX: u32 = 1024;
 
-/// What is to be done on a store's device.
+/// A blocking I/O request to a store's device.
 #[derive(Clone, Copy, Debug)]
 pub enum Ask<'a> {
-    /// So many bytes from there on.
+    /// Read at this offset, with this length.
     Read(u64, usize),
-    /// These bytes there; they are on the medium afterwards.
+    /// Write these bytes durably at this offset.
     Write(u64, &'a [u8]),
 }
 
-/// Does it, and waits for it. The answer to a write has no bytes.
+/// Performs a request and waits for it. A write returns an empty buffer.
 pub type Io<'a> = dyn FnMut(Ask<'_>) -> Result<block::Buf, block::IoError> + 'a;

@@ -1,10 +1,12 @@
-//! Takes exceptions out of a store, the last ones first, as the kernel does: each of them can go on where the other one stopped.
+//! Merges a store's exceptions into the origin. Like the kernel, it starts with the last exception, so either can resume a merge
+//! that the other started.
 //!
 //! ```text
 //!   hold changes of these chunks ─▶ store to origin ─▶ flush ─▶ the area without them, forced ─▶ forget them ─▶ let changes on
 //! ```
 //!
-//! After a crash, those that are still there are copied again: nobody wrote to their chunks on the origin.
+//! After a crash, the remaining exceptions are copied again. That is safe because nothing has written to their chunks on the
+//! origin.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -19,10 +21,10 @@ use crate::holds::Holds;
 use crate::merging::Merging;
 use crate::store::Store;
 
-/// Bytes that are merged together, where a chunk is not more.
+/// The amount merged in one step, unless a chunk is larger.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// See the module. It ends when this is dropped.
+/// A running merge. Dropping it stops the merge.
 pub struct Merger(Rc<Inner>);
 
 type Tell = Box<dyn Fn(Result<(), IoError>)>;
@@ -41,7 +43,7 @@ struct Inner {
     tell: RefCell<Option<Tell>>,
 }
 
-/// Exceptions that follow each other on both sides.
+/// A run of exceptions that is contiguous both on the origin and in the store.
 #[derive(Clone, Copy)]
 struct Run {
     old: u64,
@@ -51,9 +53,9 @@ struct Run {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// The area that has the last exceptions is read.
+    /// Reading the area that holds the last exceptions.
     Look,
-    /// Changes are under way where the next exceptions go.
+    /// Waiting for in-flight writes to the range of the next exceptions.
     Hold,
     Read,
     Write,
@@ -106,7 +108,7 @@ impl Inner {
         }
     }
 
-    /// The next exceptions.
+    /// Selects the next run of exceptions, and starts merging it.
     fn choose(&self) {
         let size = self.store.chunk_bytes;
         if let Some(at) = self.store.with_table(|table| table.last_area()) {
@@ -139,7 +141,7 @@ impl Inner {
         }
         let len = bytes.end - bytes.start;
         if len == 0 {
-            // Of a volume that was larger once.
+            // The exceptions are beyond the end of a volume that has shrunk.
             return self.commit(run);
         }
         let content = Bufs::from_iter([self.pool.get(len as usize)]);

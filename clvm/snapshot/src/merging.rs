@@ -1,6 +1,6 @@
-//! An origin into which a snapshot goes back: `lvconvert --merge`.
+//! An origin into which a snapshot is being merged (`lvconvert --merge`).
 //!
-//! Users see the state of the snapshot at once, and write to it while a [`Merger`] takes exceptions out of the store.
+//! Users see the snapshot's contents immediately, and can write to them while a [`Merger`] moves the exceptions out of the store.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -17,7 +17,7 @@ use crate::merger::Merger;
 use crate::pieces::Pieces;
 use crate::store::{Health, Store};
 
-/// See the module.
+/// The user-visible device of an origin during a merge.
 #[derive(Debug)]
 pub struct Merging {
     pub(crate) origin: Arc<dyn BlockDevice>,
@@ -26,10 +26,11 @@ pub struct Merging {
 }
 
 impl Merging {
-    /// That of `store` into `origin`: an [`crate::Origin`] with the stores of all other snapshots.
+    /// Creates the device for merging `store` into `origin`, which is an [`crate::Origin`] with the stores of all other
+    /// snapshots.
     ///
     /// # Errors
-    /// The snapshot is not valid.
+    /// The snapshot is invalid.
     pub fn new(origin: Arc<dyn BlockDevice>, store: Arc<Store>) -> Result<Merging, IoError> {
         match store.health() {
             Health::Valid => Ok(Merging { origin, store, holds: Arc::default() }),
@@ -37,8 +38,8 @@ impl Merging {
         }
     }
 
-    /// Merges on the thread of `context`, until all is on the origin or what this returns is dropped; then the next call goes on, and
-    /// changes of the part that was on its way wait for that. One thread merges at a time.
+    /// Merges on the thread of `context`, until the merge is complete or the returned handle is dropped. A later call resumes a
+    /// stopped merge, and writes to the range that was being merged wait until then. Only one thread may merge at a time.
     ///
     /// # Errors
     /// A device cannot be opened.
@@ -102,7 +103,7 @@ struct Inner {
     waiting: RefCell<VecDeque<Request>>,
 }
 
-/// The token of a flush that the store has done.
+/// The completion token of a flush of the store. The origin is flushed next.
 const FLUSHED: u64 = u64::MAX;
 
 impl Channel for MergingChannel {

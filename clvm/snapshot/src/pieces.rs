@@ -1,6 +1,6 @@
-//! Reads and writes of a volume whose bytes are partly in a store and partly on the origin.
+//! Reads and writes of a volume whose data is partly in a store and partly on the origin.
 //!
-//! A request whose bytes lie together goes on as it is. One that does not is done in parts, with buffers of their own.
+//! A request that maps to one contiguous range is passed on as it is. Other requests are split into parts with their own buffers.
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -11,12 +11,12 @@ use slab::Slab;
 
 use crate::store::{Piece, Store};
 
-/// Frames have the offset that a request came with; what is below the smallest block says more.
+/// A completion token holds the request's original offset. The bits below the smallest block size hold one of these tags.
 const FROM_STORE: u64 = 0;
 const FROM_ORIGIN: u64 = 1;
 const KINDS: u64 = 0x1ff;
 
-/// See the module.
+/// One thread's channel that maps requests to the store and the origin.
 pub(crate) struct Pieces {
     me: Weak<Pieces>,
     store: Arc<Store>,
@@ -24,19 +24,20 @@ pub(crate) struct Pieces {
     device: Rc<dyn Channel>,
     pool: Pool,
     completions: CompletionQueue,
-    /// Exceptions are made, and none goes away: what was read on the origin may have been overwritten meanwhile.
+    /// Set for a snapshot, as opposed to a merge: exceptions are only added, so data read from the origin may have been
+    /// overwritten during the read.
     is_kept: bool,
     split: RefCell<Slab<Split>>,
 }
 
-/// A user's request, of which parts are under way.
+/// A user's request with parts in flight.
 struct Split {
     request: Request,
     open: usize,
     result: Result<(), IoError>,
 }
 
-/// Who waits for a part.
+/// The completion handler of one part.
 struct Part {
     pieces: Rc<Pieces>,
     key: usize,
@@ -74,7 +75,7 @@ impl Pieces {
     }
 
     fn parts(&self, pieces: &[Piece], request: Request) {
-        // One more, so that it does not end while parts are still made.
+        // Count one extra part, so that the request cannot complete while parts are still being submitted.
         let key = self.split.borrow_mut().insert(Split { request, open: 1, result: Ok(()) });
         pieces.iter().for_each(|piece| self.part(key, *piece));
         self.part_done(key, Ok(()));
@@ -112,14 +113,14 @@ impl Pieces {
         }
     }
 
-    /// Whether these bytes are on the origin, as they were when somebody began to read them there.
+    /// Whether this range still maps to the origin, as it did when the read started.
     fn is_there_still(&self, offset: u64, len: u64) -> bool {
         let is_there = |pieces: &[Piece]| pieces.iter().all(|piece| piece.place.is_none());
         !self.is_kept || self.store.pieces(offset, len).is_ok_and(|pieces| is_there(&pieces))
     }
 }
 
-/// Goes over the bytes of `bufs` from `skip` on, and those of `other`.
+/// Calls `each` on corresponding slices of `bufs`, starting at byte `skip`, and of `other`.
 fn copy(bufs: &mut Bufs, skip: u64, mut other: &mut [u8], each: impl Fn(&mut [u8], &mut [u8])) {
     let mut skip = skip as usize;
     for buf in bufs {
@@ -132,7 +133,7 @@ fn copy(bufs: &mut Bufs, skip: u64, mut other: &mut [u8], each: impl Fn(&mut [u8
     }
 }
 
-/// What a layer can only do where a device is: the end of an error belongs to the user's offsets.
+/// Replaces the device offset in an error with an offset in the user's volume.
 fn of_user(result: Result<(), IoError>, offset: u64) -> Result<(), IoError> {
     result.map_err(|error| IoError { offset: Some(offset), ..error })
 }
@@ -147,7 +148,7 @@ impl Channel for Pieces {
                     && request.op != Op::Read
                     && pieces.iter().any(|piece| piece.place.is_none()) =>
                 {
-                    // Whoever asks has had it copied; the origin is never written to from here.
+                    // The caller must have copied these chunks first. A snapshot never writes to the origin.
                     self.completions.push(request, Err(IoErrorKind::Other.into()));
                 }
                 [piece] => self.whole(piece, request),
@@ -195,7 +196,7 @@ impl Complete for Part {
 }
 
 impl Drop for Pieces {
-    /// The thread ends, and with it everybody who could be told.
+    /// Abandons the requests, because their thread is exiting and nothing is left to notify.
     fn drop(&mut self) {
         self.split.take().drain().for_each(|split| split.request.abandon());
     }

@@ -1,4 +1,4 @@
-//! A store as all threads have it.
+//! The state of a COW store that all threads share.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,14 +12,14 @@ use crate::header::{HEADER_BYTES, Header, Unusable};
 use crate::table::{Plan, Table};
 use crate::{Ask, Io, SECTOR_BYTES};
 
-/// Bytes that are copied together, where a chunk is not more.
+/// The amount copied in one batch, unless a chunk is larger.
 const BATCH_BYTES: u64 = 4 << 20;
 
-/// See the module.
+/// The COW store of one snapshot.
 pub struct Store {
     pub(crate) device: Arc<dyn BlockDevice>,
     pub(crate) chunk_bytes: u64,
-    /// Bytes of the volume of which it keeps a state.
+    /// The size of the snapshotted volume.
     pub(crate) size_bytes: u64,
     state: RwLock<State>,
     /// Threads with requests that wait for another thread's copies.
@@ -29,41 +29,42 @@ pub struct Store {
 struct State {
     table: Table,
     health: Health,
-    /// A thread copies.
+    /// A thread is copying into the store.
     is_at_work: bool,
-    /// A thread ended while it did: nobody knows what it left on the medium.
+    /// A thread exited in the middle of a copy, so the on-disk state is unknown.
     is_in_doubt: bool,
 }
 
-/// Whether everything that was overwritten is there.
+/// Whether a store holds everything that was overwritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Health {
-    /// It is.
+    /// The snapshot is intact.
     Valid,
-    /// It is not: reads fail.
+    /// The snapshot has lost data, and reads fail.
     Invalid {
-        /// What went wrong; none: it was like that when it was opened.
+        /// The cause, or `None` if the store was already invalid when it was opened.
         why: Option<IoError>,
-        /// The store says so itself. If not, somebody else has to, or it would count as valid later.
+        /// Whether the store's header records this. If not, the caller must record it, or the store would later be treated as
+        /// valid.
         is_noted: bool,
     },
 }
 
-/// How full a store is, as the kernel counts.
+/// A store's usage, counted as the kernel does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Figures {
-    /// Whether it can be used.
+    /// Whether the store is valid.
     pub health: Health,
-    /// Bytes that are taken, those of the metadata with them.
+    /// The bytes in use, including metadata.
     pub used_bytes: u64,
-    /// Bytes that only say where things are. Where all that is used are these, nothing is kept: a merge is over.
+    /// The bytes used for metadata. If they equal `used_bytes`, the store is empty and a merge is complete.
     pub metadata_bytes: u64,
-    /// All of them.
+    /// The size of the store.
     pub total_bytes: u64,
 }
 
 impl Figures {
-    /// In hundredths of a percent, as `lvs` has it.
+    /// Returns the usage in hundredths of a percent, as `lvs` shows it.
     pub fn fill(&self) -> u32 {
         if self.health != Health::Valid {
             return 10_000;
@@ -75,23 +76,23 @@ impl Figures {
     }
 }
 
-/// Bytes of a volume that lie together.
+/// A range of the volume that maps to one contiguous location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Piece {
     pub at: u64,
     pub len: u64,
-    /// Where in the store; none: on the origin.
+    /// The offset in the store, or `None` if the range is on the origin.
     pub place: Option<u64>,
 }
 
-/// What became of the wish to copy.
+/// The outcome of a request to copy.
 pub(crate) enum Begin {
     Copy(Plan),
-    /// Another thread copies; it calls when it is done.
+    /// Another thread is copying, and will notify the caller when it has finished.
     Wait,
-    /// Nothing is missing any more.
+    /// No chunk needs copying any more.
     Settled,
-    /// There is no room.
+    /// The store has no free space.
     Full,
 }
 
@@ -102,11 +103,11 @@ impl fmt::Debug for Store {
 }
 
 impl Store {
-    /// Reads the store on `device`, or makes one where that begins with zeroes. It keeps a state of a volume of `size_bytes`, in chunks of
-    /// `chunk_sectors` where it is new.
+    /// Reads the store on `device`, or initializes one if the device starts with zeroes. `size_bytes` is the size of the
+    /// snapshotted volume, and `chunk_sectors` the chunk size of a new store.
     ///
     /// # Errors
-    /// It is none, or cannot be read.
+    /// The device holds no valid store, or cannot be read.
     pub fn open(
         device: Arc<dyn BlockDevice>,
         size_bytes: u64,
@@ -126,7 +127,8 @@ impl Store {
         }
         let mut table = Table::new(chunk_bytes);
         if found.is_none() {
-            // What was there before must not be taken for exceptions, at whichever moment the power goes.
+            // Zero the first area before writing the header, so that old data is never taken for exceptions after a power
+            // failure.
             io(Ask::Write(chunk_bytes, &vec![0; chunk_bytes as usize]))?;
             io(Ask::Write(0, &header.encode()))?;
         } else if header.is_valid {
@@ -146,7 +148,7 @@ impl Store {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How full it is.
+    /// Returns the store's usage.
     pub fn figures(&self) -> Figures {
         let total_bytes = self.device.geometry().size_bytes;
         let state = self.read();
@@ -158,7 +160,7 @@ impl Store {
         self.read().health
     }
 
-    /// The first chunk from `next` on, and before `end`, whose content is not in the store and should be; none: all may be overwritten.
+    /// Returns the first chunk in `next..end` that still has to be copied, or `None` if the whole range may be overwritten.
     pub(crate) fn missing(&self, next: u64, end: u64) -> Option<u64> {
         let end = end.min(self.size_bytes.div_ceil(self.chunk_bytes));
         let state = self.read();
@@ -175,7 +177,7 @@ impl Store {
         None
     }
 
-    /// Where these bytes of the volume are.
+    /// Maps a range of the volume to the store and the origin.
     pub(crate) fn pieces(&self, offset: u64, len: u64) -> Result<SmallVec<[Piece; 2]>, IoError> {
         let state = self.read();
         if state.health != Health::Valid {
@@ -194,8 +196,8 @@ impl Store {
         Ok(pieces)
     }
 
-    /// A thread wants these chunks to be in the store; it gets a part of them at a time. With a plan, or where the store is full, it ends that
-    /// with [`Store::end`] or [`Store::invalidate`]. `caller` is called if somebody else is at work.
+    /// Plans the copy of one batch of the `wanted` chunks. After a plan or a full store, the caller must call [`Store::end`] or
+    /// [`Store::invalidate`]. If another thread is copying, `caller` is called when it has finished.
     pub(crate) fn begin(&self, wanted: impl Iterator<Item = Range<u64>>, caller: &Caller) -> Begin {
         let total = self.device.geometry().size_bytes / self.chunk_bytes;
         let most = (BATCH_BYTES / self.chunk_bytes).max(1) as usize;
@@ -229,7 +231,7 @@ impl Store {
         }
     }
 
-    /// The work is done, or was given up without a trace on the medium.
+    /// Ends a copy that has completed, or that was abandoned without changing the on-disk state.
     pub(crate) fn end(&self, done: Option<Plan>) {
         let mut state = self.write();
         if let Some(plan) = done {
@@ -240,7 +242,7 @@ impl Store {
         self.call_all();
     }
 
-    /// It does not keep everything any more.
+    /// Marks the store as invalid.
     pub(crate) fn invalidate(&self, why: IoError, is_noted: bool) {
         let mut state = self.write();
         if state.health == Health::Valid {
@@ -251,7 +253,7 @@ impl Store {
         self.call_all();
     }
 
-    /// Whoever was at work is gone.
+    /// Records that the copying thread has exited in the middle of a copy.
     pub(crate) fn desert(&self) {
         self.write().is_in_doubt = true;
         self.end(None);
@@ -266,14 +268,14 @@ impl Store {
         waiting.iter().for_each(Caller::call);
     }
 
-    /// Looks at the table, for a merge.
+    /// Gives a merge access to the exception table.
     pub(crate) fn with_table<T>(&self, look: impl FnOnce(&mut Table) -> T) -> T {
         look(&mut self.write().table)
     }
 
-    /// The first bytes of a store that is not valid.
+    /// Returns the header that marks this store as invalid.
     pub(crate) fn invalid_header(&self) -> [u8; HEADER_BYTES] {
-        // Chunks have 1024 sectors at most.
+        // The cast is safe, because a chunk has at most 1024 sectors.
         Header { is_valid: false, chunk_sectors: (self.chunk_bytes / SECTOR_BYTES) as u32 }.encode()
     }
 }

@@ -1,32 +1,32 @@
-//! Which chunks of the origin are in the store, and where; the areas of the store that say so.
+//! The exception table, which maps origin chunks to store chunks, and its on-disk areas.
 //!
 //! ```text
 //!   chunk 0   1        2 ...        n+1   n+2      n+3 ...
 //!   header    area 0   n chunks           area 1   n chunks          n = chunk bytes / 16
 //! ```
 //!
-//! An area has pairs of chunks, the origin's and the store's; zeroes end it. Who reads goes on to the next area behind a full one, so that one is
-//! written first.
+//! An area holds pairs of origin and store chunk numbers, terminated by zeroes. A reader continues with the next area after a
+//! full one, so the next area must be written first.
 
 use std::collections::BTreeMap;
 
 use crate::Unusable;
 
 const PAIR_BYTES: u64 = 16;
-/// Of an origin: with the smallest chunks, those of 2^63 bytes.
+/// The highest chunk number of an origin: 2^63 bytes in the smallest chunks.
 const CHUNK_MAX: u64 = 1 << 51;
 
-/// See the module.
+/// The in-memory exception table.
 #[derive(Clone, Debug)]
 pub(crate) struct Table {
     chunk_bytes: u64,
-    /// By the first chunk of the origin: runs that follow each other on both sides.
+    /// The runs that are contiguous both on the origin and in the store, by first origin chunk.
     runs: BTreeMap<u64, Run>,
-    /// Exceptions that there are.
+    /// The number of exceptions.
     count: u64,
-    /// The first chunk of the store that nothing is in.
+    /// The first free chunk of the store.
     next_free: u64,
-    /// The area that the next exception goes to.
+    /// The contents of the area that receives the next exception.
     area: Vec<u8>,
 }
 
@@ -36,14 +36,14 @@ struct Run {
     len: u64,
 }
 
-/// Exceptions to come, with what is to be written for them. Nothing of it is true yet.
+/// Planned exceptions and the writes that they need. None of them has taken effect yet.
 #[derive(Debug)]
 pub(crate) struct Plan {
-    /// Chunks of the origin, with their places in the store.
+    /// Pairs of origin and store chunk numbers.
     pub pairs: Vec<(u64, u64)>,
-    /// Areas that are written together with the content: nobody reads them yet.
+    /// The areas that are written along with the data. No reader reaches them yet.
     pub later: Vec<(u64, Vec<u8>)>,
-    /// The area that makes all of it true.
+    /// The area whose write commits the plan.
     pub now: (u64, Vec<u8>),
     next_free: u64,
 }
@@ -58,17 +58,17 @@ impl Table {
         self.chunk_bytes / PAIR_BYTES
     }
 
-    /// The chunk of the store that an area is.
+    /// Returns the store chunk that holds an area.
     fn location(&self, area: u64) -> u64 {
         1 + area * (self.per_area() + 1)
     }
 
-    /// The byte of the store at which the area that was not read yet begins.
+    /// Returns the byte offset of the next area to load.
     pub fn next_area(&self) -> u64 {
         self.location(self.count / self.per_area()) * self.chunk_bytes
     }
 
-    /// Takes the next area of a store of so many chunks; whether another one follows.
+    /// Loads the next area of a store of `chunks` chunks. Returns whether another area follows.
     pub fn load(&mut self, bytes: &[u8], chunks: u64) -> Result<bool, Unusable> {
         if bytes.len() != self.area.len() {
             return Err(Unusable::Io(block::IoErrorKind::Misaligned.into()));
@@ -77,7 +77,7 @@ impl Table {
         for at in 0..self.per_area() {
             let (old, new) = pair(&self.area, at);
             if new == 0 {
-                // What was torn when the power went is behind this: it must not come back.
+                // Clear the rest of the area: it may hold the remains of a torn write, which must not reappear.
                 self.area[(at * PAIR_BYTES) as usize..].fill(0);
                 return Ok(false);
             }
@@ -99,13 +99,13 @@ impl Table {
         Ok(true)
     }
 
-    /// The place for content that follows another one.
+    /// Returns the next data chunk after `new`, skipping areas.
     fn after(&self, new: u64) -> u64 {
         let next = new + 1;
         if next % (self.per_area() + 1) == 1 { next + 1 } else { next }
     }
 
-    /// Where a chunk of the origin is, and the first one behind it of which that says nothing.
+    /// Returns the store chunk for an origin chunk, if any, and the end of its run or of the gap that it is in.
     pub fn find(&self, old: u64) -> (Option<u64>, u64) {
         if let Some((start, run)) = self.runs.range(..=old).next_back()
             && old < start + run.len
@@ -148,13 +148,13 @@ impl Table {
         }
     }
 
-    /// Places for as many of these chunks as a store of so many has room for; none: it is full.
+    /// Allocates store chunks for as many of `olds` as fit in a store of `chunks` chunks. Returns `None` if the store is full.
     pub fn plan(&self, olds: impl Iterator<Item = u64>, chunks: u64) -> Option<Plan> {
         let first = self.count / self.per_area();
         let (mut count, mut next_free) = (self.count, self.next_free);
         let (mut areas, mut pairs) = (vec![self.area.clone()], Vec::new());
         for old in olds {
-            // Who reads wants an area behind a full one.
+            // A reader expects another area after a full one.
             let fills = (count + 1).is_multiple_of(self.per_area());
             let next_area = self.location(count / self.per_area() + 1);
             if next_free >= chunks || (fills && next_area >= chunks) {
@@ -181,7 +181,7 @@ impl Table {
         Some(Plan { pairs, later: areas.collect(), now, next_free })
     }
 
-    /// What was planned is on the medium.
+    /// Applies a plan that is now on stable storage.
     pub fn adopt(&mut self, plan: Plan) {
         plan.pairs.iter().for_each(|&(old, new)| self.insert(old, new));
         self.count += plan.pairs.len() as u64;
@@ -189,20 +189,20 @@ impl Table {
         self.area = plan.later.into_iter().next_back().unwrap_or(plan.now).1;
     }
 
-    /// Bytes of the store that are taken, and those of them that only say where things are.
+    /// Returns the bytes in use, and how many of them are metadata.
     pub fn used(&self) -> (u64, u64) {
         let areas = self.count / self.per_area() + 1;
         (self.next_free * self.chunk_bytes, (areas + 1) * self.chunk_bytes)
     }
 
-    /// The byte at which the area of the last exception begins, where that is not the one in memory.
+    /// Returns the byte offset of the area with the last exception, if that area is not the one in memory.
     pub fn last_area(&self) -> Option<u64> {
         let is_before = self.count > 0 && self.count.is_multiple_of(self.per_area());
         let is_here = pair(&self.area, self.per_area() - 1).1 != 0;
         (is_before && !is_here).then(|| self.location(self.count / self.per_area() - 1) * self.chunk_bytes)
     }
 
-    /// Takes the area that [`Table::last_area`] asked for; whether it is what it was.
+    /// Loads the area that [`Table::last_area`] asked for. Returns whether it matches the table.
     pub fn go_back(&mut self, bytes: &[u8]) -> bool {
         let is_known = |at| {
             let (old, new) = pair(bytes, at);
@@ -215,7 +215,7 @@ impl Table {
         is_it
     }
 
-    /// The last exceptions that follow each other on both sides, `most` at most: their first chunks, and how many.
+    /// Returns the last contiguous run of at most `most` exceptions: its first origin chunk, first store chunk and length.
     pub fn last_run(&self, most: u64) -> Option<(u64, u64, u64)> {
         let in_area = (self.count.checked_sub(1)?) % self.per_area() + 1;
         let (mut old, mut new) = pair(&self.area, in_area - 1);
@@ -230,7 +230,7 @@ impl Table {
         Some((old, new, len))
     }
 
-    /// The area without the last `len` exceptions, and its place.
+    /// Returns the offset and contents of the area without the last `len` exceptions.
     pub fn without(&self, len: u64) -> (u64, Vec<u8>) {
         let last = self.count.saturating_sub(1);
         let mut area = self.area.clone();
@@ -239,14 +239,14 @@ impl Table {
         (self.location(last / self.per_area()) * self.chunk_bytes, area)
     }
 
-    /// The last `len` exceptions are gone from the medium.
+    /// Removes the last `len` exceptions, after they have been removed on stable storage.
     pub fn take_back(&mut self, len: u64) {
         let Some((old, _, found)) = self.last_run(len) else { return };
         let area = self.without(found).1;
         (old..old + found).for_each(|old| self.remove(old));
         self.count -= found;
         self.area = area;
-        // As if they had been made in order.
+        // This assumes that the exceptions were allocated in order.
         self.next_free = self.location(self.count / self.per_area()) + self.count % self.per_area() + 1;
     }
 }
@@ -282,7 +282,7 @@ mod tests {
         assert_eq!(again.next_area(), 258 * 4096);
         assert_eq!(again.load(&later, 1000), Ok(false));
         assert_eq!((again.runs.clone(), again.next_free), (table.runs.clone(), table.next_free));
-        // Back to where there is nothing.
+        // Remove all exceptions again.
         while let Some((_, _, len)) = table.last_run(100) {
             table.take_back(len);
             if let Some(at) = table.last_area() {

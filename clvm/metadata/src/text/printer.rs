@@ -1,27 +1,27 @@
-//! Writes as lvm2 does.
+//! Formats metadata text exactly as lvm2 does.
 
 use std::fmt::Write;
 
 use super::{COMMENT, Entry, Item, Line, Section, Unknown, Value};
 
-/// Comments begin at this tab, where there is room.
+/// The tab stop at which comments start, if the line is short enough.
 const COMMENT_TAB: usize = 6;
 /// Deeper sections are not indented any further.
 const INDENT_MAX: usize = 5;
 
-/// Where a text goes.
+/// The destination of a text, which determines its formatting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
-    /// To the ring of a metadata area.
+    /// The ring buffer of a metadata area.
     Disk,
-    /// To a file below /etc/lvm: with indents, and comments for people.
+    /// A file under /etc/lvm, with indentation and explanatory comments.
     Backup(LocalTime),
 }
 
-/// How the machine's clocks on the wall differ from UTC.
+/// The host's time zone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LocalTime {
-    /// Seconds east.
+    /// Seconds east of UTC.
     pub offset_seconds: i32,
 }
 
@@ -34,7 +34,7 @@ struct Moment {
     month: usize,
     day: i64,
     weekday: usize,
-    /// Since the day began.
+    /// Seconds since midnight.
     second: i64,
 }
 
@@ -45,7 +45,7 @@ impl Moment {
     }
 }
 
-/// Numbers of two digits each, with a sign between them. A backup has a date for each LV.
+/// Appends two-digit numbers separated by `sign`. This must be fast, because a backup has a date for each LV.
 fn push_pairs(out: &mut String, sign: char, numbers: &[i64]) {
     for (at, number) in numbers.iter().enumerate() {
         out.extend((at > 0).then_some(sign));
@@ -55,10 +55,10 @@ fn push_pairs(out: &mut String, sign: char, numbers: &[i64]) {
 
 impl LocalTime {
     fn moment(self, seconds: u64) -> Moment {
-        // The year 9999 is enough for everybody.
+        // Clamp to the end of the year 9999.
         let local = seconds.min(253_402_300_799).cast_signed() + i64::from(self.offset_seconds);
         let (days, second) = (local.div_euclid(86400), local.rem_euclid(86400));
-        // Years are counted from March, so that the day which some of them lack is their last.
+        // Years are counted from March, so that the leap day is their last day.
         let era_days = days + 719_468;
         let (era, day) = (era_days.div_euclid(146_097), era_days.rem_euclid(146_097));
         let year = (day - day / 1460 + day / 36524 - day / 146_096) / 365;
@@ -74,7 +74,7 @@ impl LocalTime {
         }
     }
 
-    /// As `date` says it: `Mon Dec 21 14:37:35 2026`.
+    /// Formats a time like `date`: `Mon Dec 21 14:37:35 2026`.
     pub fn long(self, seconds: u64) -> String {
         let (moment, mut time) = (self.moment(seconds), String::new());
         moment.push_time(&mut time);
@@ -82,7 +82,7 @@ impl LocalTime {
         format!("{} {} {day:2} {time} {year}", DAYS[weekday], MONTHS[month])
     }
 
-    /// With the difference to UTC: `2026-12-21 14:37:35 +0000`.
+    /// Formats a time with its UTC offset: `2026-12-21 14:37:35 +0000`.
     pub fn short(self, seconds: u64) -> String {
         let (moment, mut out) = (self.moment(seconds), String::with_capacity(32));
         let minutes = i64::from(self.offset_seconds.unsigned_abs() / 60);
@@ -97,7 +97,7 @@ impl LocalTime {
     }
 }
 
-/// A size in sectors as lvm2's comments have it: at most six digits, in the largest unit of which there is more than one.
+/// Formats a size in sectors like lvm2's comments: at most six digits, in the largest unit that gives a value above one.
 fn size_words(sectors: u64) -> String {
     let units = ["Kilobytes", "Megabytes", "Gigabytes", "Terabytes", "Petabytes", "Exabytes"];
     let (mut size, mut unit) = (sectors as f64 / 2.0, 0);
@@ -106,7 +106,7 @@ fn size_words(sectors: u64) -> String {
         unit += 1;
     }
     if size.fract() == 0.0 {
-        // Most are whole, and those are printed ten times as fast.
+        // Most sizes are whole numbers, which print ten times as fast.
         return format!("{} {}", size as u64, units[unit]);
     }
     let before = (size as u64).to_string().len();
@@ -123,7 +123,7 @@ struct Open<'u> {
     unknown: &'u [Unknown],
 }
 
-/// Takes what is to be written in its order, and puts between what was there and nobody knows.
+/// Writes entries in the order given, and reinserts unrecognized entries at their original positions.
 pub(crate) struct Printer<'u> {
     out: String,
     form: Form,
@@ -140,12 +140,13 @@ impl<'u> Printer<'u> {
         self.out
     }
 
-    /// A blank line comes before what is next.
+    /// Puts a blank line before the next entry.
     pub fn space(&mut self) {
         self.is_spaced = true;
     }
 
-    /// A blank line in place of a section, unless that would move what nobody knows: it would read otherwise the next time.
+    /// Writes a blank line in place of a section, unless that would change how a following unrecognized entry is parsed next
+    /// time.
     pub fn gap(&mut self) {
         let next = self.open.last().and_then(|open| open.unknown.first());
         if next.is_none_or(|unknown| unknown.entry.place == Line::Spaced) {
@@ -159,7 +160,7 @@ impl<'u> Printer<'u> {
         }
     }
 
-    /// What comes before an entry that is known.
+    /// Writes everything up to and including the key of a known entry, starting with any unrecognized entries that precede it.
     #[inline(always)]
     fn begin_entry(&mut self, key: &str) {
         let is_spaced = std::mem::take(&mut self.is_spaced);
@@ -214,7 +215,7 @@ impl<'u> Printer<'u> {
         self.out.push('\n');
     }
 
-    /// Without a detour through a string of its own.
+    /// Writes a UUID field without allocating an intermediate string.
     pub fn uuid(&mut self, key: &str, uuid: crate::Uuid) {
         self.begin_entry(key);
         self.out.push_str(" = \"");
@@ -222,7 +223,7 @@ impl<'u> Printer<'u> {
         self.out.push_str("\"\n");
     }
 
-    /// Strings on one line.
+    /// Writes a list of strings on one line.
     pub fn texts<'s>(&mut self, key: &str, texts: impl Iterator<Item = &'s str>) {
         self.begin_entry(key);
         self.out.push_str(" = [");
@@ -233,7 +234,7 @@ impl<'u> Printer<'u> {
         self.out.push_str("]\n");
     }
 
-    /// A list with a line for each of `lines`.
+    /// Writes a list with one line for each of `lines`.
     pub fn lines<T>(&mut self, key: &str, lines: &[T], mut write: impl FnMut(&mut Self, &T)) {
         self.space();
         self.begin_entry(key);
@@ -249,7 +250,7 @@ impl<'u> Printer<'u> {
         self.out.push_str("]\n");
     }
 
-    /// Words for people after what was written last; a file on a disk has none.
+    /// Appends a comment to the last line. The on-disk form has no such comments.
     pub fn remark(&mut self, words: impl FnOnce(LocalTime) -> String) {
         let Form::Backup(local) = self.form else { return };
         let line = self.out.trim_end_matches('\n').len();
@@ -269,19 +270,19 @@ impl<'u> Printer<'u> {
         self.out.push('\n');
     }
 
-    /// The same about a size.
+    /// Appends a comment that shows a size.
     pub fn remark_size(&mut self, sectors: u64) {
         self.remark(|_| size_words(sectors));
     }
 
-    /// A line, or the end of one, that is the same in each form.
+    /// Writes a line, or the rest of one, that is the same in both forms.
     pub fn line(&mut self, line: std::fmt::Arguments<'_>) {
         let written = writeln!(self.out, "{line}");
         debug_assert!(written.is_ok(), "a string takes all");
     }
 
     pub fn push_number(&mut self, number: i128) {
-        // All that a text has is below 2^64; a division of more takes ten times as long.
+        // All numbers in a text are below 2^64, and a wider division takes ten times as long.
         let (mut digits, mut at, mut rest) = ([0; 20], 20, number.unsigned_abs() as u64);
         loop {
             at -= 1;
@@ -294,7 +295,7 @@ impl<'u> Printer<'u> {
         if number < 0 {
             self.out.push('-');
         }
-        // With seven bits, each is known to be a letter of one byte.
+        // Masking to seven bits shows the compiler that each character is one byte.
         digits[at..].iter().for_each(|digit| self.out.push(char::from(digit & 0x7f)));
     }
 
@@ -317,7 +318,7 @@ impl<'u> Printer<'u> {
         self.out.push_str(text);
     }
 
-    /// A tree; of a whole text or of what is inside a section.
+    /// Writes a tree: a whole text, or the contents of a section.
     pub fn section(&mut self, section: &Section<'_>) {
         section.entries.iter().for_each(|entry| self.entry(entry));
         if section.is_spaced {
@@ -366,7 +367,7 @@ impl<'u> Printer<'u> {
             }
         }
         self.out.push('\n');
-        // Of LVs that were removed.
+        // These times occur in the history of removed LVs.
         if let ("creation_time" | "removal_time", &Item::Value(Value::Int(time))) = (&*entry.key, &entry.item)
         {
             self.remark(|local| local.short(time.cast_unsigned()));

@@ -1,4 +1,4 @@
-//! Entry after entry.
+//! A pull parser that returns one entry at a time.
 
 use std::borrow::Cow;
 
@@ -7,13 +7,13 @@ use nom::Err;
 use super::grammar::{Head, Wrong, comment, head};
 use super::{COMMENT, DEPTH_MAX, Entry, Item, Line, Section, TextError, Value, usual};
 
-/// What comes next.
+/// The next item in a text.
 pub(crate) enum Next<'t> {
-    /// `key {`: what follows is inside.
+    /// `key {`: the start of a section.
     Begin(Cow<'t, str>),
     /// A field or a comment.
     Field(Cow<'t, str>, Item<'t>),
-    /// Of the section, or of the text.
+    /// The end of the section or of the text.
     End,
 }
 
@@ -22,7 +22,7 @@ pub(crate) struct Reader<'t> {
     text: &'t str,
     rest: &'t str,
     depth: usize,
-    /// Where the entry that was read last stands.
+    /// The position of the last entry that was read.
     place: Line,
     is_tight: bool,
 }
@@ -32,13 +32,13 @@ impl<'t> Reader<'t> {
         Reader { text, rest: text, depth: 0, place: Line::Next, is_tight: false }
     }
 
-    /// An error at the entry that was read last.
+    /// Creates an error at the last entry that was read.
     pub fn error(&self, what: impl Into<String>) -> TextError {
         let read = &self.text.as_bytes()[..self.text.len() - self.rest.len()];
         TextError { line: 1 + read.iter().filter(|&&byte| byte == b'\n').count(), what: what.into() }
     }
 
-    /// Inlined, so that what it gives is not moved through memory: that took most of the time of a text.
+    /// Reads the next item. It is inlined so that the result is not moved through memory, which dominated the parse time.
     #[inline(always)]
     pub fn next(&mut self) -> Result<Next<'t>, TextError> {
         let (place, start) = match self.rest.as_bytes() {
@@ -72,7 +72,7 @@ impl<'t> Reader<'t> {
     fn any(&mut self) -> Result<Next<'t>, TextError> {
         let start = self.rest.trim_ascii_start();
         let breaks = self.rest.as_bytes()[..self.rest.len() - start.len()].iter().filter(|&&b| b == b'\n');
-        // The text itself begins a line.
+        // The start of the text counts as the start of a line.
         let first = usize::from(self.rest.len() == self.text.len());
         self.place = match first + breaks.take(2).count() {
             0 => Line::Same,
@@ -127,7 +127,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// What is left of the section that is open, as a tree.
+    /// Reads the rest of the open section as a tree.
     pub fn rest_of_section(&mut self) -> Result<Section<'t>, TextError> {
         let mut entries = Vec::new();
         loop {
@@ -139,7 +139,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// What was read last as an entry of a tree; of a section, all of it.
+    /// Converts the last item to a tree entry. For a section, this reads all of its contents.
     pub fn entry(&mut self, next: Next<'t>) -> Result<Option<Entry<'t>>, TextError> {
         let (place, is_tight) = (self.place, self.is_tight);
         Ok(match next {

@@ -1,15 +1,16 @@
-//! Entries that are written as lvm2 writes them on a disk, which all but a few of a text of megabytes are.
+//! A fast path for entries in the form that lvm2 writes to disk. Almost all entries of a text of several megabytes have this
+//! form.
 //!
-//! This is a short way beside the [`super::grammar`], and no second one: what it takes, the grammar reads alike, and all else is left to that,
-//! each error too.
+//! This is not a second grammar. Whatever it accepts, [`super::grammar`] parses identically. Everything else, including all
+//! errors, is left to the grammar.
 
 use super::grammar::Head;
 use super::{Item, Value};
 
-/// Digits that fit into a number, whichever they are.
+/// The number of digits that always fit in an `i64`.
 const DIGITS_MAX: usize = 18;
 
-/// The letters of names.
+/// The characters that may appear in names.
 static IS_LETTER: [bool; 256] = {
     let (mut all, mut byte) = ([false; 256], 0u8);
     while byte < 128 {
@@ -19,7 +20,7 @@ static IS_LETTER: [bool; 256] = {
     all
 };
 
-/// `key {`, `key = value`, or `key = [value, value]` on its line or on the next one.
+/// Parses `key {`, `key = value`, or `key = [value, value]` with the values on the key's line or on the next.
 #[inline(always)]
 pub(super) fn head(text: &str) -> Option<(&str, Head<'_>)> {
     let end = text.bytes().position(|byte| !IS_LETTER[usize::from(byte)]).filter(|end| *end > 0)?;
@@ -50,11 +51,11 @@ fn value(text: &str) -> Option<(&str, Value<'_>)> {
     (is_plain && is_over).then(|| (&text[end..], Value::Int(number)))
 }
 
-/// The first quote or backslash, looked for in eight bytes at a time. None in the last few bytes of a text.
+/// Finds the first quote or backslash, eight bytes at a time. It does not search the last few bytes of the text.
 #[inline(always)]
 fn quote(bytes: &[u8]) -> Option<usize> {
     const ONES: u64 = u64::MAX / 255;
-    // The lowest bit that is set is in the first byte that is this one.
+    // The lowest set bit of the result is in the first byte that equals `byte`.
     let has = |word: u64, byte: u8| {
         let differs = word ^ (ONES * u64::from(byte));
         differs.wrapping_sub(ONES) & !differs & (ONES << 7)
@@ -87,7 +88,7 @@ fn list(inside: &str) -> Option<(&str, Item<'_>)> {
     }
 }
 
-/// Whether the grammar reads alike what is taken here.
+/// Whether the grammar gives the same result for whatever the fast path accepts.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn agrees(text: &str) -> bool {
     head(text).is_none_or(|usual| super::grammar::head(text) == Ok(usual))

@@ -1,4 +1,4 @@
-//! Whether a group can be.
+//! Consistency checks for a VG.
 
 use std::collections::HashMap;
 
@@ -6,82 +6,82 @@ use thiserror::Error;
 
 use super::{LogicalVolume, Part, Segment, VolumeGroup};
 
-/// Letters of a name.
+/// The maximum length of a name.
 pub const NAME_BYTES_MAX: usize = 127;
-/// LVs that lie on each other.
+/// The maximum depth of stacked LVs.
 pub const LAYERS_MAX: usize = 32;
-/// Sectors before the extents of a PV, and of all its extents: a device has no more bytes than fit into 63 bits.
+/// The maximum number of sectors before a PV's extents, and in all its extents. A device's size in bytes fits in 63 bits.
 const SECTORS_MAX: u64 = 1 << 54;
 
-/// What cannot be in a group.
+/// An inconsistency in a VG.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Invalid {
-    /// A name that no file system should see.
+    /// A name that is not safe to use as a file name.
     #[error(
         "{0:?} is no name: it has 1 to {NAME_BYTES_MAX} of the letters a-z A-Z 0-9 + _ . -, and neither begins with - nor is . or .."
     )]
     Name(String),
-    /// Extents have no size, or a PV is larger than a device can be.
+    /// The extent size is zero, or a PV is larger than any device can be.
     #[error("{0} has an impossible size")]
     Size(String),
-    /// Two have the same name or UUID.
+    /// A name or UUID is duplicated.
     #[error("{0} is there twice")]
     Twice(String),
     /// Segments leave a gap, overlap, or have no extents.
     #[error("a segment of {lv} has {count} extents from {start} on, expected some from {expected} on")]
     Segment {
-        /// Whose.
+        /// The LV.
         lv: String,
-        /// Its first extent.
+        /// The segment's first extent.
         start: u32,
-        /// Its extents.
+        /// The segment's extent count.
         count: u32,
-        /// Where it should begin.
+        /// The extent at which the segment should start.
         expected: u32,
     },
-    /// A name leads nowhere.
+    /// A segment refers to an LV that does not exist.
     #[error("{lv} is made of {name}, which is not there")]
     Missing {
-        /// Which one.
+        /// The LV with the segment.
         lv: String,
-        /// What is missing.
+        /// The missing name.
         name: String,
     },
-    /// Extents that the volume does not have.
+    /// A segment refers to extents beyond the end of a PV or LV.
     #[error("{lv} has extents {start} to {end} of {on}, which has {most}")]
     Outside {
-        /// Whose.
+        /// The LV with the segment.
         lv: String,
-        /// A PV or an LV.
+        /// The underlying PV or LV.
         on: String,
-        /// From here.
+        /// The first extent.
         start: u32,
-        /// Up to there, without it.
+        /// The end of the range, exclusive.
         end: u64,
-        /// So many could be.
+        /// The number of extents that the underlying PV or LV has.
         most: u32,
     },
-    /// Extents of two owners.
+    /// An extent is allocated twice.
     #[error("extent {extent} of {pv} belongs to {one} and to {other}")]
     Overlap {
-        /// Which PV.
+        /// The PV.
         pv: String,
-        /// The first one that does.
+        /// The first extent that overlaps.
         extent: u32,
-        /// An LV.
+        /// The LV with the first allocation.
         one: String,
-        /// The same or another one.
+        /// The LV with the second allocation, which may be the same.
         other: String,
     },
-    /// LVs in a circle.
+    /// LVs are stacked in a cycle, or too deeply.
     #[error("{0} lies on itself, or on more than {LAYERS_MAX} layers")]
     Layers(String),
 }
 
-/// Whether a VG or an LV may have that name.
+/// Checks that a name is valid for a VG or an LV.
 ///
 /// # Errors
-/// It is empty or too long, or has letters that no path should have.
+/// The name is empty or too long, or has characters that are unsafe in a path.
 pub fn check_name(name: &str) -> Result<(), Invalid> {
     let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"+_.-".contains(&byte);
     let is_good = (1..=NAME_BYTES_MAX).contains(&name.len())
@@ -93,10 +93,10 @@ pub fn check_name(name: &str) -> Result<(), Invalid> {
 }
 
 impl VolumeGroup {
-    /// Looks for what cannot be.
+    /// Checks the VG for inconsistencies.
     ///
     /// # Errors
-    /// The first thing of that kind.
+    /// The first inconsistency that is found.
     pub fn check(&self) -> Result<(), Invalid> {
         check_name(&self.name)?;
         if self.extent_size == 0 {
@@ -197,7 +197,7 @@ impl VolumeGroup {
 struct Layers<'g> {
     lvs: &'g [LogicalVolume],
     names: &'g HashMap<&'g str, usize>,
-    /// Layers of each LV, with its own; 0: not counted yet.
+    /// The stack depth of each LV, including the LV itself. 0 means not computed yet.
     known: Vec<usize>,
 }
 

@@ -1,13 +1,13 @@
-//! What groups and volumes are said to be.
+//! The flags of VGs, PVs and LVs.
 
 /// A set of flags of a VG, a PV or an LV.
 ///
-/// Some stand in the field `status`, where a version of lvm2 that does not know them refuses the group, others in `flags`, where it
-/// goes on.
+/// Some flags are stored in the `status` field: a version of lvm2 that does not know one of them refuses the VG. The others are
+/// stored in `flags`, where unknown ones are tolerated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Flags {
     bits: u32,
-    /// Words that are not in the table, with their field.
+    /// Unrecognized flags, each with its field.
     others: Vec<(Field, String)>,
 }
 
@@ -23,7 +23,7 @@ macro_rules! flags {
         #[derive(Clone, Copy)]
         enum Bit { $($name),* }
 
-        /// In the order in which lvm2 writes them.
+        /// The known flags, in the order in which lvm2 writes them.
         const TABLE: &[(Field, &str, u32)] = &[$((Field::$field, stringify!($name), 1 << Bit::$name as u32)),*];
 
         impl Flags {
@@ -64,19 +64,19 @@ impl Flags {
         self.bits & flags.bits == flags.bits
     }
 
-    /// Sets or takes away all of `flags`.
+    /// Sets or clears all of `flags`.
     pub fn set(&mut self, flags: &Flags, is_set: bool) {
         self.bits = if is_set { self.bits | flags.bits } else { self.bits & !flags.bits };
     }
 
-    /// The same with `flags`.
+    /// Returns this set with `flags` added.
     #[must_use]
     pub fn with(mut self, flags: &Flags) -> Flags {
         self.set(flags, true);
         self
     }
 
-    /// Takes a word of one of the two fields. [`Flags::WRITE_LOCKED`] is read as [`Flags::WRITE`].
+    /// Adds a flag that was read from one of the two fields. [`Flags::WRITE_LOCKED`] is read as [`Flags::WRITE`].
     pub(super) fn add(&mut self, field: Field, word: &str) {
         if word == "WRITE_LOCKED" {
             return self.set(&Flags::WRITE, true);
@@ -87,12 +87,13 @@ impl Flags {
         }
     }
 
-    /// The words of one of the two fields. In a group that is `guarded`, who does not know of that is to find nothing writable.
+    /// Returns the flag names for one of the two fields. If `is_guarded`, `WRITE` becomes `WRITE_LOCKED`, so that tools that do
+    /// not know about locks or system IDs find nothing writable.
     pub(super) fn words(&self, field: Field, is_guarded: bool) -> impl Iterator<Item = &str> {
         let is_other = is_guarded && self.has(&Flags::WRITE);
         let bits =
             if is_other { self.bits & !Flags::WRITE.bits | Flags::WRITE_LOCKED.bits } else { self.bits };
-        // The table has them by their bits.
+        // The table is indexed by bit number.
         let rests = std::iter::successors(Some(bits), |bits| Some(bits & bits.wrapping_sub(1)));
         let known = rests
             .map_while(|bits| TABLE.get(bits.trailing_zeros() as usize))

@@ -32,117 +32,117 @@ pub use crate::text::Unknown;
 /// A volume group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeGroup {
-    /// Its name.
+    /// The VG's name.
     pub name: String,
-    /// Its name for life.
+    /// The VG's UUID.
     pub uuid: Uuid,
-    /// Grows with each change.
+    /// The sequence number, which increases with each change.
     pub seqno: u32,
-    /// `lvm2`.
+    /// The metadata format, `lvm2`.
     pub format: Option<String>,
-    /// See [`Flags`].
+    /// The VG's [`Flags`].
     pub flags: Flags,
-    /// In their order.
+    /// The tags, in order.
     pub tags: Vec<String>,
-    /// The machine that may use it.
+    /// The system ID of the host that owns the VG.
     pub system_id: Option<String>,
-    /// `dlm` or `sanlock`: who locks it.
+    /// The lock manager: `dlm` or `sanlock`.
     pub lock_type: Option<String>,
-    /// For that one.
+    /// The arguments for the lock manager.
     pub lock_args: Option<String>,
-    /// In sectors.
+    /// The extent size in sectors.
     pub extent_size: u32,
-    /// LVs that it may have; 0: any number.
+    /// The maximum number of LVs, or 0 for no limit.
     pub max_lv: u32,
-    /// PVs that it may have; 0: any number.
+    /// The maximum number of PVs, or 0 for no limit.
     pub max_pv: u32,
-    /// Where LVs go that have no policy of their own.
+    /// The allocation policy for LVs that have none of their own.
     pub allocation: Option<Allocation>,
-    /// Of lvm.conf.
+    /// The name of an lvm.conf profile.
     pub profile: Option<String>,
-    /// Metadata areas in use; 0: all.
+    /// The number of metadata areas to use, or 0 for all.
     pub metadata_copies: u32,
-    /// In the order of the text.
+    /// The PVs, in the order of the text.
     pub pvs: Vec<PhysicalVolume>,
-    /// In the order of the text, which has the visible ones first.
+    /// The LVs, in the order of the text, which lists the visible ones first.
     pub lvs: Vec<LogicalVolume>,
-    /// What else there is.
+    /// The unrecognized entries.
     pub unknown: Vec<Unknown>,
 }
 
-/// A physical volume of a group.
+/// A physical volume of a VG.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PhysicalVolume {
-    /// As its label has it.
+    /// The UUID, as in the PV's label.
     pub uuid: Uuid,
-    /// The path that it was last seen at.
+    /// The path at which the PV was last seen.
     pub device: String,
-    /// How the device is known otherwise, and by which name: `sys_wwid`, `naa.5000...`.
+    /// The type and value of a stable device ID, such as `sys_wwid` and `naa.5000...`.
     pub device_id: Option<(String, String)>,
-    /// `allocatable` and the like.
+    /// The PV's flags, such as `ALLOCATABLE`.
     pub flags: Flags,
-    /// In their order.
+    /// The tags, in order.
     pub tags: Vec<String>,
-    /// Of the device, in sectors.
+    /// The device size in sectors.
     pub dev_size: u64,
     /// The first sector of extent 0.
     pub pe_start: u64,
-    /// Extents.
+    /// The number of extents.
     pub pe_count: u32,
-    /// What else there is.
+    /// The unrecognized entries.
     pub unknown: Vec<Unknown>,
 }
 
 /// A logical volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogicalVolume {
-    /// Its name.
+    /// The LV's name.
     pub name: String,
-    /// Its name for life.
+    /// The LV's UUID.
     pub uuid: Uuid,
-    /// See [`Flags`].
+    /// The LV's [`Flags`].
     pub flags: Flags,
-    /// In their order.
+    /// The tags, in order.
     pub tags: Vec<String>,
-    /// Seconds since 1970, and the machine.
+    /// The creation time in seconds since the Unix epoch, and the creating host.
     pub created: Option<(u64, String)>,
-    /// Of `lock_type`.
+    /// The arguments for the VG's lock manager.
     pub lock_args: Option<String>,
-    /// Where its extents go.
+    /// The allocation policy.
     pub allocation: Option<Allocation>,
-    /// Of lvm.conf.
+    /// The name of an lvm.conf profile.
     pub profile: Option<String>,
-    /// In sectors; -1: none.
+    /// The read-ahead in sectors, or -1 for none.
     pub read_ahead: Option<i64>,
-    /// Device number that it always has.
+    /// The persistent major device number.
     pub major: Option<i32>,
-    /// The same.
+    /// The persistent minor device number.
     pub minor: Option<i32>,
-    /// One after the other.
+    /// The segments, in order.
     pub segments: Vec<Segment>,
-    /// What else there is.
+    /// The unrecognized entries.
     pub unknown: Vec<Unknown>,
 }
 
-/// Where new extents go.
+/// An allocation policy, which decides where new extents go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Allocation {
-    /// Beside the last ones.
+    /// Directly after the existing extents.
     Contiguous,
     /// On the same PVs.
     Cling,
     /// On PVs with the same tags.
     ClingByTags,
-    /// Anywhere, but no two legs on one PV.
+    /// Anywhere, but never two stripes or images on the same PV.
     Normal,
     /// Anywhere.
     Anywhere,
-    /// As the group has it.
+    /// Use the VG's policy.
     Inherit,
 }
 
 impl Allocation {
-    /// All of them.
+    /// All policies.
     pub const ALL: [Allocation; 6] = [
         Allocation::Contiguous,
         Allocation::Cling,
@@ -152,7 +152,7 @@ impl Allocation {
         Allocation::Inherit,
     ];
 
-    /// As texts and options have it.
+    /// Returns the name used in metadata and options.
     pub fn name(self) -> &'static str {
         match self {
             Allocation::Contiguous => "contiguous",
@@ -180,37 +180,37 @@ impl FromStr for Allocation {
 }
 
 impl VolumeGroup {
-    /// The LV of that name.
+    /// Looks up an LV by name.
     pub fn lv(&self, name: &str) -> Option<&LogicalVolume> {
         self.lvs.iter().find(|lv| lv.name == name)
     }
 
-    /// The same, to change it.
+    /// Looks up an LV by name, mutably.
     pub fn lv_mut(&mut self, name: &str) -> Option<&mut LogicalVolume> {
         self.lvs.iter_mut().find(|lv| lv.name == name)
     }
 
-    /// The LVs by their UUIDs, for who looks for many.
+    /// Indexes the LVs by UUID, for callers that do many lookups.
     pub fn by_uuid(&self) -> HashMap<Uuid, &LogicalVolume> {
         self.lvs.iter().map(|lv| (lv.uuid, lv)).collect()
     }
 
-    /// Whether several machines use the group, under locks.
+    /// Whether several hosts use the VG, under a lock manager.
     pub fn is_shared(&self) -> bool {
         let lock = self.lock_type.as_deref().unwrap_or_default();
         self.flags.has(&Flags::CLUSTERED) || !matches!(lock, "" | "none")
     }
 
-    /// Whether only some may use the group: one machine, or those who take locks first.
+    /// Whether access to the VG is restricted, by a system ID or a lock type.
     pub fn is_guarded(&self) -> bool {
         let is_locked = self.lock_type.as_ref().is_some_and(|kind| !kind.is_empty() && kind != "none");
         is_locked || self.system_id.as_ref().is_some_and(|id| !id.is_empty())
     }
 
-    /// Whether each of the LVs is one that users see.
+    /// Returns whether each LV is visible to users.
     ///
-    /// Of a snapshot, that is the LV with the differences, although it does not say so, and never the one that names both. While the
-    /// differences go back to the origin, it is the origin alone.
+    /// For a snapshot, the visible LV is the COW store, although it lacks the flag. The internal LV that links the store to the
+    /// origin is never visible. During a merge, only the origin is visible.
     pub fn visible(&self) -> Vec<bool> {
         let snapshots =
             self.lvs.iter().flat_map(|lv| &lv.segments).filter_map(|segment| match &segment.kind {
@@ -224,7 +224,7 @@ impl VolumeGroup {
                 return false;
             }
             match stores.get(lv.name.as_str()) {
-                // An origin that nobody sees is one without content, for a volume that is larger than what it lies on.
+                // A hidden origin is the empty, virtual origin of a sparse volume, which is larger than its storage.
                 Some(snapshot) => !snapshot.is_merging || !self.lv(&snapshot.origin).is_some_and(is_flagged),
                 None => is_flagged(lv),
             }
@@ -234,7 +234,7 @@ impl VolumeGroup {
 }
 
 impl VolumeGroup {
-    /// Has the LVs in the order of the text: those that users see, then the others.
+    /// Sorts the LVs into the order of the text: visible ones first, then hidden ones.
     pub fn put_in_order(&mut self) {
         let visible = self.visible();
         if visible.is_sorted_by(|one, next| one >= next) {
@@ -249,7 +249,7 @@ impl VolumeGroup {
 }
 
 impl LogicalVolume {
-    /// One without extents, which nobody may see, read or write.
+    /// Creates an LV without extents that is hidden, unreadable and unwritable.
     pub fn new(name: String, uuid: Uuid) -> LogicalVolume {
         LogicalVolume {
             name,
@@ -268,7 +268,7 @@ impl LogicalVolume {
         }
     }
 
-    /// Its size.
+    /// Returns the LV's size in extents.
     pub fn extents(&self) -> u32 {
         self.segments.iter().fold(0, |sum, segment| sum.saturating_add(segment.extent_count))
     }

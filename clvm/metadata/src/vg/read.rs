@@ -1,4 +1,4 @@
-//! From a text.
+//! Parses a VG from its metadata text.
 
 use std::borrow::Cow;
 
@@ -10,10 +10,10 @@ use crate::text::{COMMENT, Item, Next, Reader, TextError, Value};
 
 type Read<T> = Result<T, TextError>;
 
-/// A section that is being read, of which some fields are known.
+/// The parser state of a section that may contain both known and unrecognized fields.
 pub(super) struct Fields<'r, 't> {
     pub reader: &'r mut Reader<'t>,
-    /// The LV, where this is a part of one, and the key; for messages.
+    /// The name of the enclosing LV, if any, and the section's key, for error messages.
     names: (&'r str, &'r str),
     count: usize,
     unknown: Vec<Unknown>,
@@ -24,7 +24,7 @@ impl<'r, 't> Fields<'r, 't> {
         Fields { reader, names: (lv, key), count: 0, unknown: Vec::new() }
     }
 
-    /// The next entry; comments are passed over.
+    /// Returns the next entry, skipping comments.
     #[inline(always)]
     pub fn next(&mut self) -> Read<Next<'t>> {
         loop {
@@ -40,7 +40,7 @@ impl<'r, 't> Fields<'r, 't> {
         }
     }
 
-    /// Keeps what was read last.
+    /// Keeps the last entry as an unrecognized one.
     pub fn keep(&mut self, found: Next<'t>) -> Read<()> {
         if let Some(mut entry) = self.reader.entry(found)? {
             entry.forget_comments();
@@ -59,7 +59,7 @@ impl<'r, 't> Fields<'r, 't> {
         self.reader.error(format!("{lv}{sign}{key}: {what}"))
     }
 
-    /// A field that cannot be missing.
+    /// Returns the value of a required field.
     pub fn need<T>(&self, key: &str, value: Option<T>) -> Read<T> {
         value.ok_or_else(|| self.error(format_args!("the field {key} is missing")))
     }
@@ -76,7 +76,7 @@ impl<'r, 't> Fields<'r, 't> {
         self.word(key, item).map(Cow::into_owned)
     }
 
-    /// The same where it is not kept.
+    /// Returns a string field without copying it.
     pub fn word(&self, key: &str, item: Item<'t>) -> Read<Cow<'t, str>> {
         match item {
             Item::Value(Value::Text(text)) => Ok(text),
@@ -93,7 +93,7 @@ impl<'r, 't> Fields<'r, 't> {
         }
     }
 
-    /// A list of strings; a single string is one, too.
+    /// Returns a list of strings. A single string counts as a list of one.
     pub fn texts(&self, key: &str, item: Item<'t>) -> Read<Vec<Cow<'t, str>>> {
         let values = match item {
             Item::List { values, .. } => values,
@@ -149,10 +149,10 @@ impl std::fmt::Display for Shown<'_, '_> {
 }
 
 impl VolumeGroup {
-    /// Reads a text of a metadata area or of a backup file.
+    /// Parses the text of a metadata area or of a backup file.
     ///
     /// # Errors
-    /// It is no text of a volume group, or what it says cannot be: see [`super::Invalid`].
+    /// The text does not describe a volume group, or is inconsistent: see [`super::Invalid`].
     pub fn parse(text: &str) -> Result<(VolumeGroup, Made), TextError> {
         let reader = &mut Reader::new(text);
         let (mut made, mut group) = (Made::default(), None);
@@ -189,7 +189,7 @@ impl VolumeGroup {
     }
 }
 
-/// Comments of the head say what no field does.
+/// Extracts the creator information that is stored only in the header's comments.
 fn remark(made: &mut Made, after: &str, words: &str) {
     let plain = words.strip_prefix(' ').unwrap_or(words);
     match after {
@@ -197,7 +197,7 @@ fn remark(made: &mut Made, after: &str, words: &str) {
         "creation_time" => plain.clone_into(&mut made.time_words),
         _ => {
             if let Some(by) = words.strip_prefix(GENERATED) {
-                // The time is the last of it, and has colons too.
+                // Cut off the time at the end, which contains colons too.
                 let end = by.find(": ").unwrap_or(by.len());
                 by[..end].clone_into(&mut made.by);
             }
@@ -269,7 +269,7 @@ fn read_group(reader: &mut Reader<'_>, name: &str) -> Read<VolumeGroup> {
     Ok(group)
 }
 
-/// A text that a person has edited may tell of the LVs first: their PVs were taken for LVs then.
+/// Resolves PV references late. A hand-edited text may list the LVs first, in which case their PVs were parsed as LV names.
 fn name_pvs(group: &mut VolumeGroup, names: &[String]) {
     for part in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments).flat_map(Segment::parts_mut) {
         if let Part::Lv { name, extent } = part
@@ -361,7 +361,7 @@ fn read_lv(reader: &mut Reader<'_>, name: &str, pvs: &[String]) -> Read<LogicalV
             Next::Field(key, item) => (key, item),
             Next::Begin(key) if key.starts_with("segment") => {
                 let segment = super::read_segment::read(fields.reader, name, &key, pvs)?;
-                // Most have one, and a vector would begin with room for four.
+                // Most LVs have one segment, and a vector would initially allocate four.
                 lv.segments.reserve_exact(usize::from(lv.segments.is_empty()));
                 lv.segments.push(segment);
                 continue;
@@ -395,7 +395,7 @@ fn read_lv(reader: &mut Reader<'_>, name: &str, pvs: &[String]) -> Read<LogicalV
     }
     lv.created = time.map(|time| (time, host.unwrap_or_default()));
     lv.unknown = fields.unknown();
-    // lvm2 takes them in any order.
+    // lvm2 accepts segments in any order.
     lv.segments.sort_by_key(|segment| segment.start_extent);
     Ok(lv)
 }

@@ -1,4 +1,4 @@
-//! Segments from a text. Their type comes before what only that type has.
+//! Parses segments. A segment's type precedes its type-specific fields.
 
 use super::read::Fields;
 use super::segment::{
@@ -9,14 +9,14 @@ use crate::text::{Item, Next, Reader, TextError, Value};
 
 type Read<T> = Result<T, TextError>;
 
-/// Counts that the lists have to have.
+/// The declared and the actual length of a segment's list.
 #[derive(Default)]
 struct Counts {
     said: Option<usize>,
     found: usize,
 }
 
-/// Reads the segment of `lv` whose key was read last.
+/// Reads the segment of `lv` whose key has just been read.
 pub(super) fn read(reader: &mut Reader<'_>, lv: &str, key: &str, pvs: &[String]) -> Read<Segment> {
     let mut fields = Fields::new(reader, lv, key);
     let (mut start, mut count, mut counts) = (None, None, Counts::default());
@@ -94,7 +94,7 @@ fn kind(name: &str) -> SegmentKind {
     }
 }
 
-/// Takes a field that a segment of this kind has, and gives back all others.
+/// Consumes a field that belongs to this segment type, and returns any other.
 fn known<'t>(
     fields: &Fields<'_, 't>,
     kind: &mut SegmentKind,
@@ -207,7 +207,7 @@ fn known_raid<'t>(
     Ok(None)
 }
 
-/// `["pv0", 0, "other", 5]`: a PV of that name, or else an LV.
+/// Parses a list such as `["pv0", 0, "other", 5]`. Each name refers to a PV, or else to an LV.
 fn parts(fields: &Fields<'_, '_>, key: &str, item: Item<'_>, pvs: &[String]) -> Read<Vec<Part>> {
     let Item::List { values, .. } = item else {
         return Err(fields.error(format_args!("{key} is no list")));
@@ -220,7 +220,7 @@ fn parts(fields: &Fields<'_, '_>, key: &str, item: Item<'_>, pvs: &[String]) -> 
         };
         let extent = u32::try_from(*extent)
             .map_err(|_| fields.error(format_args!("{key} has extent {extent} of {name}")))?;
-        // They are numbered, so that the first look mostly finds them.
+        // PV names contain their index, so the first guess is usually right.
         let guess = name.strip_prefix("pv").and_then(|number| number.parse().ok());
         let guess = guess.filter(|&at| pvs.get(at).is_some_and(|pv| pv == name));
         parts.push(match guess.or_else(|| pvs.iter().position(|pv| pv == name)) {
@@ -254,7 +254,7 @@ fn read_message(reader: &mut Reader<'_>, name: &str) -> Read<ThinMessage> {
     fields.need("create or delete", message)
 }
 
-/// Whether the segment has what its kind cannot be without.
+/// Checks that the segment has all the fields that its type requires.
 fn complete(fields: &Fields<'_, '_>, kind: &SegmentKind) -> Read<()> {
     let missing = match kind {
         SegmentKind::Striped(striped) if striped.stripes.is_empty() => "stripes",

@@ -1,110 +1,110 @@
-//! What an LV is made of.
+//! The segments of an LV.
 
 use super::Unknown;
 
-/// Extents of an LV that follow each other and are made alike.
+/// A range of an LV's extents with one mapping.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Segment {
-    /// The first one, of the LV.
+    /// The first extent, within the LV.
     pub start_extent: u32,
-    /// So many.
+    /// The number of extents.
     pub extent_count: u32,
-    /// Of them, those that a reshape needs.
+    /// How many of the extents are reserved for a reshape.
     pub reshape_count: Option<u32>,
-    /// In their order.
+    /// The tags, in order.
     pub tags: Vec<String>,
-    /// How they are made.
+    /// The type and its mapping.
     pub kind: SegmentKind,
-    /// What the type has after a `+`.
+    /// The part of the type name after a `+`.
     pub type_flags: Option<String>,
-    /// What else there is.
+    /// The unrecognized entries.
     pub unknown: Vec<Unknown>,
 }
 
-/// See [`Segment`].
+/// The type of a [`Segment`], with its type-specific fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SegmentKind {
-    /// Linear, or over several.
+    /// Linear or striped.
     Striped(Striped),
-    /// The same on several, without metadata on the disks; also of extents that move.
+    /// A mirror without per-image metadata. It is also used for moving extents.
     Mirror(Mirror),
-    /// dm-raid, but raid0.
+    /// A dm-raid type other than raid0.
     Raid(Raid),
-    /// Names a snapshot and what it is of. The LV that has this segment is never active.
+    /// Links a snapshot's store to its origin. The LV with this segment is never active.
     Snapshot(Snapshot),
     /// A thin pool.
     ThinPool(ThinPool),
     /// A thin volume.
     Thin(Thin),
-    /// Another type: all that is known of it is its name, and the rest is [`Segment::unknown`].
+    /// An unrecognized type. Only its name is known, and its fields are in [`Segment::unknown`].
     Other(String),
 }
 
-/// Where extents begin.
+/// The start of a stripe or image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// On a PV, by its place in [`super::VolumeGroup::pvs`].
+    /// On a PV, identified by its index in [`super::VolumeGroup::pvs`].
     Pv {
-        /// Its place.
+        /// The PV's index.
         pv: usize,
-        /// Of the PV.
+        /// The first extent on the PV.
         extent: u32,
     },
     /// On an LV.
     Lv {
-        /// Its name.
+        /// The LV's name.
         name: String,
-        /// Of that LV.
+        /// The first extent on that LV.
         extent: u32,
     },
 }
 
-/// Linear is a stripe of one.
+/// A striped segment. A linear segment has one stripe.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Striped {
-    /// In sectors; 0 with one stripe.
+    /// The stripe size in sectors, or 0 for a single stripe.
     pub stripe_size: u32,
-    /// Each has its share of the extents.
+    /// The stripes, which hold equal shares of the extents.
     pub stripes: Vec<Part>,
 }
 
-/// See [`SegmentKind::Mirror`].
+/// The fields of [`SegmentKind::Mirror`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mirror {
-    /// Of a move: those that were done when the metadata were written, which is to say none.
+    /// For a move, the number of extents that had been copied when the metadata was written. In practice this is zero.
     pub extents_moved: Option<u32>,
-    /// The LV that has its log.
+    /// The LV that holds the mirror log.
     pub log: Option<String>,
-    /// In sectors.
+    /// The region size in sectors.
     pub region_size: Option<u32>,
-    /// Each has all extents.
+    /// The images, each of which holds all extents.
     pub images: Vec<Part>,
 }
 
-/// See [`SegmentKind::Raid`].
+/// The fields of [`SegmentKind::Raid`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Raid {
     /// `raid1`, `raid5_ls` and so on.
     pub level: String,
-    /// Of raid10.
+    /// The number of data copies of a raid10.
     pub data_copies: Option<u32>,
-    /// Of the write-intent bitmap, in sectors.
+    /// The region size of the write-intent bitmap, in sectors.
     pub region_size: Option<u32>,
-    /// In sectors.
+    /// The stripe size in sectors.
     pub stripe_size: Option<u32>,
-    /// Writes that may be missing on a leg that is written mostly.
+    /// The number of writes that may be outstanding on a write-mostly leg.
     pub writebehind: Option<u32>,
-    /// KiB a second.
+    /// The minimum resync rate in KiB/s.
     pub min_recovery_rate: Option<u32>,
-    /// KiB a second.
+    /// The maximum resync rate in KiB/s.
     pub max_recovery_rate: Option<u32>,
-    /// Of a reshape, in sectors.
+    /// The data offset of a reshape, in sectors.
     pub data_offset: Option<u32>,
-    /// In their order.
+    /// The legs, in order.
     pub legs: Vec<RaidLeg>,
 }
 
-/// Two LVs of a raid, by their names.
+/// The names of the two sub-LVs of a raid leg.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaidLeg {
     /// `_rmeta_`: the state and the bitmap.
@@ -113,36 +113,36 @@ pub struct RaidLeg {
     pub image: String,
 }
 
-/// See [`SegmentKind::Snapshot`].
+/// The fields of [`SegmentKind::Snapshot`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// In sectors.
+    /// The chunk size in sectors.
     pub chunk_size: u32,
-    /// An LV's name.
+    /// The name of the origin.
     pub origin: String,
-    /// That of the LV with the differences, which users know as the snapshot.
+    /// The name of the COW store, which users see as the snapshot.
     pub store: String,
-    /// The differences go back to the origin.
+    /// The snapshot is being merged into its origin.
     pub is_merging: bool,
 }
 
 /// What a pool does with discards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Discards {
-    /// Nothing.
+    /// Discards are ignored.
     #[default]
     Ignore,
-    /// The chunks are free.
+    /// Discards free the chunks.
     NoPassdown,
-    /// The chunks are free, and the devices below are told.
+    /// Discards free the chunks, and are passed down to the underlying devices.
     Passdown,
 }
 
 impl Discards {
-    /// All of them.
+    /// All discard modes.
     pub const ALL: [Discards; 3] = [Discards::Ignore, Discards::NoPassdown, Discards::Passdown];
 
-    /// As texts and options have it.
+    /// Returns the name used in metadata and options.
     pub fn name(self) -> &'static str {
         match self {
             Discards::Ignore => "ignore",
@@ -152,55 +152,55 @@ impl Discards {
     }
 }
 
-/// See [`SegmentKind::ThinPool`].
+/// The fields of [`SegmentKind::ThinPool`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ThinPool {
-    /// The name of the LV with the mappings.
+    /// The name of the metadata LV, which holds the mappings.
     pub metadata: String,
-    /// That of the LV with the chunks.
+    /// The name of the data LV, which holds the chunks.
     pub data: String,
-    /// The pool on the disks has the same, or one less while messages wait.
+    /// The transaction ID. The pool's own metadata has the same ID, or one less while messages are pending.
     pub transaction_id: u64,
-    /// In sectors.
+    /// The chunk size in sectors.
     pub chunk_size: u32,
-    /// See [`Discards`].
+    /// How the pool handles [`Discards`].
     pub discards: Discards,
-    /// Chunks are zeroed first.
+    /// New chunks are zeroed before use.
     pub zero_new_blocks: bool,
-    /// The metadata end where old kernels want them to.
+    /// The metadata is cropped to the size limit of old kernels.
     pub crop_metadata: Option<bool>,
-    /// What the pool has yet to be told.
+    /// The messages that the pool has not processed yet.
     pub messages: Vec<ThinMessage>,
 }
 
-/// See [`ThinPool::messages`].
+/// A pending operation in [`ThinPool::messages`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ThinMessage {
-    /// An LV's name: its device is to be made.
+    /// Create the thin device of the LV with this name.
     Create(String),
-    /// The device of that number goes.
+    /// Delete the thin device with this ID.
     Delete(u32),
 }
 
-/// See [`SegmentKind::Thin`].
+/// The fields of [`SegmentKind::Thin`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Thin {
-    /// The name of its pool.
+    /// The name of the pool.
     pub pool: String,
-    /// That of the pool when it was made.
+    /// The pool's transaction ID when the volume was created.
     pub transaction_id: u64,
-    /// Its number in the pool.
+    /// The volume's device ID in the pool.
     pub device_id: u32,
-    /// An LV outside of the pool, for what was never written.
+    /// An LV outside the pool that supplies the data of unwritten chunks.
     pub external_origin: Option<String>,
-    /// The LV that it was a snapshot of.
+    /// The LV from which this snapshot was taken.
     pub origin: Option<String>,
-    /// The LV that it goes back to.
+    /// The LV into which this snapshot is being merged.
     pub merge: Option<String>,
 }
 
 impl Segment {
-    /// A new one.
+    /// Creates a segment without tags or flags.
     pub fn new(start_extent: u32, extent_count: u32, kind: SegmentKind) -> Segment {
         Segment {
             start_extent,
@@ -213,7 +213,7 @@ impl Segment {
         }
     }
 
-    /// Where its extents are, if it has any of its own.
+    /// Returns the segment's stripes or mirror images. Other types have none.
     pub fn parts(&self) -> &[Part] {
         match &self.kind {
             SegmentKind::Striped(striped) => &striped.stripes,
@@ -222,7 +222,7 @@ impl Segment {
         }
     }
 
-    /// The same, to change them.
+    /// Returns the segment's stripes or mirror images, mutably.
     pub fn parts_mut(&mut self) -> &mut [Part] {
         match &mut self.kind {
             SegmentKind::Striped(striped) => &mut striped.stripes,
@@ -231,7 +231,7 @@ impl Segment {
         }
     }
 
-    /// Extents that each of its [`Segment::parts`] has.
+    /// Returns the number of extents in each of the [`Segment::parts`].
     pub fn part_extents(&self) -> u32 {
         match &self.kind {
             SegmentKind::Striped(striped) => {
@@ -241,7 +241,7 @@ impl Segment {
         }
     }
 
-    /// The type as the text has it, without flags.
+    /// Returns the type name as written in the text, without flags.
     pub fn type_name(&self) -> &str {
         match &self.kind {
             SegmentKind::Striped(_) => "striped",
@@ -254,7 +254,7 @@ impl Segment {
         }
     }
 
-    /// The names of the LVs that it lies on.
+    /// Calls `see` with the name of each LV that the segment is stacked on.
     pub fn for_each_below<'s>(&'s self, mut see: impl FnMut(&'s str)) {
         for part in self.parts() {
             if let Part::Lv { name, .. } = part {
@@ -281,7 +281,7 @@ impl Segment {
         }
     }
 
-    /// Every name of another LV that is known to be one.
+    /// Calls `see` with every known reference to another LV.
     pub fn for_each_lv<'s>(&'s self, mut see: impl FnMut(&'s str)) {
         self.for_each_below(&mut see);
         match &self.kind {
@@ -299,7 +299,7 @@ impl Segment {
         }
     }
 
-    /// The same, to change them.
+    /// Calls `see` with every known reference to another LV, mutably.
     pub fn for_each_lv_mut(&mut self, mut see: impl FnMut(&mut String)) {
         for part in self.parts_mut() {
             if let Part::Lv { name, .. } = part {

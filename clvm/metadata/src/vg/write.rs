@@ -1,15 +1,15 @@
-//! To a text.
+//! Formats a VG as metadata text.
 
 use super::flags::Field;
 use super::segment::{Part, Raid, Segment, SegmentKind, ThinMessage, ThinPool};
 use super::{Flags, LogicalVolume, Made, PhysicalVolume, VolumeGroup};
 use crate::text::{Form, Printer};
 
-/// Bytes that an LV needs, more or less.
+/// The approximate size of one LV's text.
 const LV_BYTES: usize = 400;
 
 impl VolumeGroup {
-    /// The text, as lvm2 writes it.
+    /// Formats the metadata as lvm2 would.
     pub fn print(&self, made: &Made, form: Form) -> String {
         let bytes = (self.pvs.len() + self.lvs.len() + 4) * LV_BYTES;
         let mut out = Printer::new(form, if form == Form::Disk { bytes } else { 2 * bytes });
@@ -64,7 +64,7 @@ impl VolumeGroup {
             }
             out.end();
         }
-        // Removed LVs that lvm2 remembers come after that blank line.
+        // lvm2's history of removed LVs comes after this blank line.
         if !self.unknown.iter().any(|unknown| unknown.entry.key == "historical_logical_volumes") {
             out.space();
         }

@@ -1,16 +1,17 @@
-//! A snapshot of a volume that several nodes write to, for as long as all of them live.
+//! A snapshot of a volume that several nodes write to. It is valid only while all of them stay alive.
 //!
 //! ```text
 //!   the room: │ node 1: records, slots │ node 2: records, slots │ ...      each area has one writer; all read all
 //! ```
 //!
-//! Nodes need no lock and no message for a chunk, since all keep to two rules:
-//! 1. A chunk is changed once a record of any node is known to have it. A record is written after the content that it names.
-//! 2. Who wants a chunk's old content reads the volume first and the records after that. If none has the chunk, nobody had begun to change
-//!    it when it was read; if one has, that is the old content.
+//! The "room" is the snapshot store. Nodes need no lock or message per chunk, because they all follow two rules:
+//! 1. A node overwrites a chunk only once it knows that some node's record covers it. A record is written after the data that it
+//!    refers to.
+//! 2. To get a chunk's old contents, a node reads the volume first and the records afterwards. If no record covers the chunk, no
+//!    node had started to overwrite it when it was read. Otherwise the record has the old contents.
 //!
-//! Two nodes may both copy a chunk: both copies are right. A node that cannot keep to the first rule goes on without it, so what was read
-//! counts only once all nodes have said that they did. Nothing of this outlives a crash.
+//! Two nodes may both copy a chunk, and both copies are correct. A node that cannot follow the first rule writes anyway, so data
+//! that was read is valid only once all nodes have confirmed that they followed it. The snapshot does not survive a crash.
 
 mod record;
 
@@ -23,28 +24,28 @@ use crate::{Ask, Io};
 pub use record::fuzz;
 use record::{Entry, Name, RECORD_BYTES};
 
-/// What is copied for a write of one byte.
+/// The chunk size, which is the unit of copying.
 pub const CHUNK_BYTES: u64 = 64 << 10;
-/// Chunks that are copied at a time.
+/// The maximum number of chunks copied at a time.
 pub const BATCH_MAX: usize = 16;
-/// Records that are read at a time.
+/// The number of records read at a time.
 const RECORDS_AHEAD: u32 = 8;
 
-/// What all nodes agree on.
+/// The parameters of a snapshot, on which all nodes agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
-    /// A random number.
+    /// The snapshot's random ID.
     pub snapshot: u64,
-    /// Of the volume, at that moment.
+    /// The volume's size when the snapshot was taken.
     pub size_bytes: u64,
-    /// Of the room.
+    /// The size of the store.
     pub room_bytes: u64,
-    /// One for each node.
+    /// The number of areas, one for each node.
     pub areas: u32,
 }
 
 impl Layout {
-    /// Chunks that an area holds, and records.
+    /// Returns the number of chunks that an area can hold, which is also its number of records.
     pub fn slots(&self) -> u32 {
         let slots = self.room_bytes / u64::from(self.areas.max(1)) / (CHUNK_BYTES + RECORD_BYTES as u64);
         slots.min(u64::from(u32::MAX - 1)) as u32
@@ -59,48 +60,48 @@ impl Layout {
         self.record_at(area, self.slots()) + u64::from(slot) * CHUNK_BYTES
     }
 
-    /// The last one may be short.
+    /// Returns the length of a chunk. The last one may be short.
     fn chunk_len(&self, chunk: u64) -> usize {
         self.size_bytes.saturating_sub(chunk.saturating_mul(CHUNK_BYTES)).min(CHUNK_BYTES) as usize
     }
 }
 
-/// Why the snapshot is of no use any more.
+/// Why the snapshot has become invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Spoiled {
-    /// This node's area.
+    /// This node's area is full.
     #[error("more was overwritten than the snapshot has room for; `--room` gives it more")]
     Full,
-    /// The volume.
+    /// The volume cannot be read.
     #[error("the volume cannot be read: {0}")]
     Volume(IoError),
-    /// The room.
+    /// I/O to the store failed.
     #[error("the snapshot's room: {0}")]
     Room(IoError),
-    /// At this byte of the volume.
+    /// The saved chunk for this offset of the volume is corrupt.
     #[error("somebody has written to the snapshot's room: the copy of byte {0} is damaged")]
     Damaged(u64),
 }
 
-/// What one reader or writer knows of the snapshot.
+/// One reader's or writer's index of the saved chunks.
 #[derive(Debug)]
 pub struct Known {
     layout: Layout,
-    /// Records of each area that were read, or written here.
+    /// The number of records of each area that this instance has read or written.
     records: Vec<u32>,
-    /// Slots that were written here.
+    /// The number of slots that this instance has written.
     slots: u32,
-    /// With their areas.
+    /// The saved chunks, each with its area and entry.
     chunks: HashMap<u64, (u32, Entry)>,
 }
 
 impl Known {
-    /// Nothing yet.
+    /// Creates an empty index.
     pub fn new(layout: Layout) -> Known {
         Known { layout, records: vec![0; layout.areas as usize], slots: 0, chunks: HashMap::new() }
     }
 
-    /// Reads the records that are new, of all areas but `own`.
+    /// Reads the new records of all areas except `own`.
     fn catch_up(&mut self, own: Option<u32>, room: &mut Io<'_>) -> Result<(), Spoiled> {
         let layout = self.layout;
         for (area, number) in (0..).zip(&mut self.records).filter(|(area, _)| Some(*area) != own) {
@@ -118,10 +119,11 @@ impl Known {
         Ok(())
     }
 
-    /// Sees to it that these chunks, [`BATCH_MAX`] at most and in order, may be changed. `area` is this node's.
+    /// Saves these chunks, so that they may be overwritten. They must be sorted, and at most [`BATCH_MAX`]. `area` is this node's
+    /// area.
     ///
     /// # Errors
-    /// They cannot be kept.
+    /// The chunks cannot be saved.
     pub fn keep(
         &mut self,
         area: u32,
@@ -169,15 +171,15 @@ impl Known {
         Ok(())
     }
 
-    /// How full the area is that was written here, in hundredths of a percent.
+    /// Returns how full the area that this instance writes is, in hundredths of a percent.
     pub fn fill(&self, area: u32) -> u32 {
         base::share(self.slots.max(self.records[area as usize]).into(), self.layout.slots().max(1).into())
     }
 
-    /// So many bytes as they were, from the start of a chunk to the end of one.
+    /// Reads the snapshot's contents. The range must start and end at chunk boundaries.
     ///
     /// # Errors
-    /// They cannot be read.
+    /// The data cannot be read.
     pub fn read(
         &mut self,
         at: u64,
@@ -206,7 +208,7 @@ impl Known {
 
 /// Whether all bytes are zero.
 pub fn is_zero(bytes: &[u8]) -> bool {
-    // A run of zeroes equals itself a little further on: memcmp is faster than a loop.
+    // Compare the buffer with a shifted copy of itself, because memcmp is faster than a loop.
     let head = bytes.len().min(16);
     let (first, rest) = bytes.split_at(head);
     first.iter().all(|b| *b == 0) && bytes.get(..rest.len()).is_some_and(|shifted| shifted == rest)

@@ -1,4 +1,4 @@
-//! What a node says of the chunks that it has copied: a block that is written once.
+//! The record in which a node lists the chunks that it has copied. It is one block, which is written once.
 //!
 //! ```text
 //!   0 magic  8 version  12 count  16 snapshot  24 area  28 number  32 entries: chunk (8), slot (4), CRC-32C (4) ...  4092 CRC-32C
@@ -7,7 +7,7 @@
 
 use super::BATCH_MAX;
 
-/// Of a record: a block on each disk.
+/// The size of a record, which is a whole block on any disk.
 pub const RECORD_BYTES: usize = 4096;
 const MAGIC: &[u8; 8] = b"PlnthCow";
 const VERSION: u32 = 1;
@@ -15,7 +15,7 @@ const HEAD_BYTES: usize = 32;
 const ENTRY_BYTES: usize = 16;
 const NO_SLOT: u32 = u32::MAX;
 
-/// Which record of all that there ever were. Nothing that lay there before says the same, so nothing is wiped.
+/// Uniquely identifies a record. No earlier data in the store has the same ID, so the store needs no wiping.
 #[derive(Clone, Copy, Debug)]
 pub struct Name {
     pub snapshot: u64,
@@ -23,11 +23,11 @@ pub struct Name {
     pub number: u32,
 }
 
-/// A chunk as it was.
+/// A saved chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub chunk: u64,
-    /// Its place in the area; none: it was zeroes.
+    /// The chunk's slot in the area, or `None` if it was all zeroes.
     pub slot: Option<u32>,
     pub crc: u32,
 }
@@ -38,7 +38,7 @@ fn head(name: Name, count: u32) -> Vec<u8> {
     [&MAGIC[..], &version, &count, &snapshot.to_le_bytes(), &area, &number].concat()
 }
 
-/// The block for [`BATCH_MAX`] entries at most.
+/// Encodes a record with at most [`BATCH_MAX`] entries.
 pub fn encode(name: Name, entries: &[Entry]) -> Vec<u8> {
     let mut block = head(name, entries.len() as u32);
     for entry in entries {
@@ -51,7 +51,7 @@ pub fn encode(name: Name, entries: &[Entry]) -> Vec<u8> {
     block
 }
 
-/// None: that record is not there, or not all of it yet.
+/// Decodes a record. Returns `None` if it has not been written, or only in part.
 pub fn decode(name: Name, block: &[u8]) -> Option<Vec<Entry>> {
     let (body, crc) = block.split_last_chunk()?;
     let (said, entries) = body.split_at_checked(HEAD_BYTES)?;
@@ -70,7 +70,7 @@ pub fn decode(name: Name, block: &[u8]) -> Option<Vec<Entry>> {
     entries.get(..count as usize * ENTRY_BYTES)?.chunks(ENTRY_BYTES).map(entry).collect()
 }
 
-/// Any bytes as a record, also with the right name and checksum.
+/// Fuzzes the record decoder, both with raw bytes and with a valid ID and checksum.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(bytes: &[u8]) {
     let name = Name { snapshot: 1, area: 2, number: 3 };
