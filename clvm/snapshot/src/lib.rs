@@ -1,4 +1,5 @@
-//! Copy-on-write snapshots in the kernel's format: an origin that keeps what is overwritten, and the volume of an earlier moment.
+//! Copy-on-write snapshots in the kernel's format: an origin that saves data before overwriting it, and a volume that shows the
+//! earlier contents.
 //!
 //! ```text
 //!   users ─▶ Origin ─ a write ─▶ its chunks are in the store of each snapshot, and on the medium ─▶ the volume below
@@ -8,23 +9,26 @@
 //! ```
 //!
 //! # How an engine uses this
-//! 1. A [`Store`] for each snapshot, by [`Store::open`]: it reads the volume that has the exceptions, or begins a new one where that begins
-//!    with zeroes. It is the same object for everybody. What it needs of a thread that may wait is a function, such as
-//!    `|ask| match ask { Ask::Read(at, len) => blocking.read(at, len), Ask::Write(at, bytes) => blocking.write(at, bytes, true).map(|()| Buf::zeroed(0)) }`.
-//! 2. [`Origin::new`] with the volume below and all stores; [`Snapshot::new`] with the volume below (not the origin) and its own one.
-//! 3. A new snapshot begins with a new [`Origin`]. No write may be under way in the old one: freeze its gate, wait until that has
-//!    settled, open the store, exchange the devices, and go on.
-//! 4. A merge: [`Merging::new`] with an [`Origin`] of the other snapshots takes the origin's place, and [`Merging::start`] does the work.
-//!    Once it has told of success, the origin itself takes its place again, and the store can go. A merge is a resident of a thread that always
-//!    runs.
-//! 5. [`Store::figures`] says how full a store is and whether it can still be read. Stores and origins may grow at any time.
+//! 1. Open a [`Store`] for each snapshot with [`Store::open`]: it reads the volume that holds the exceptions, or initializes it
+//!    if it starts with zeroes. All threads share the one object. It does blocking I/O through a function such as
+//!    `|ask| match ask { Ask::Read(at, len) => blocking.read(at, len), Ask::Write(at, bytes) => blocking.write(at, bytes,
+//!    true).map(|()| Buf::zeroed(0)) }`.
+//! 2. Call [`Origin::new`] with the underlying volume and all stores. Call [`Snapshot::new`] with the underlying volume (not the
+//!    origin) and the snapshot's own store.
+//! 3. A new snapshot needs a new [`Origin`], and no write may be in flight in the old one. Freeze its gate, wait until it has
+//!    drained, open the store, swap the devices, and resume.
+//! 4. To merge, replace the origin with [`Merging::new`] on top of an [`Origin`] for the other snapshots, and call
+//!    [`Merging::start`]. Once it reports success, put the origin back and remove the store. A merge must run on a reactor thread
+//!    that stays alive.
+//! 5. [`Store::figures`] reports how full a store is and whether it is still valid. Stores and origins may grow at any time.
 //!
-//! Invariants, which the tests hold against disks that forget and tear:
-//! 1. A chunk is overwritten once its old content is on the medium of the store, and after that the exception. Of an area that was torn,
-//!    what comes before the first missing exception is right, and nothing else counts.
-//! 2. A store that cannot keep a chunk says on its medium that it is invalid before the chunk is overwritten. The origin's users wait for that, and
-//!    get no error for it.
-//! 3. One thread copies into a store at a time; the others are called when it is done. Who has nothing to wait for takes one shared lock for each store.
+//! Invariants, which the tests check against disks that lose and tear writes:
+//! 1. A chunk is overwritten only after its old contents, and then its exception, are on stable storage in the store. In a torn
+//!    area, the exceptions before the first missing one are valid, and the rest are ignored.
+//! 2. A store that cannot save a chunk is marked invalid on stable storage before the chunk is overwritten. Writes to the origin
+//!    wait for that, and do not fail because of it.
+//! 3. Only one thread copies into a store at a time, and notifies the others when it has finished. A request that needs no copy
+//!    takes one shared lock per store.
 
 mod copier;
 mod devices;

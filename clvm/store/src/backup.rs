@@ -1,9 +1,9 @@
-//! Copies of a group's text as files, in lvm2's format: `backup/NAME` as it is, `archive/NAME_00012-1804289383.vg` as it was before each
-//! change.
+//! Metadata backups in lvm2's format: `backup/NAME` holds a VG's current metadata, and `archive/NAME_00012-1804289383.vg` its
+//! metadata before each change.
 //!
-//! Old archives go once there are more than `retain_min` and they are older than `retain_days`. A folder with 100,000 of them is not
-//! read for that: `archive/.queue` has, for each group, their numbers in a row, of which the first ones are looked at. Where another
-//! program made or removed files meanwhile, the time of the folder says so, and the rows are made anew.
+//! Archives are removed once there are more than `retain_min` and they are older than `retain_days`. To avoid listing a directory
+//! of 100,000 files for that, `archive/.queue` holds a queue of archive numbers for each VG, and only the oldest entries are
+//! examined. If another program has added or removed files, the directory's mtime shows it, and the queues are rebuilt.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -19,12 +19,12 @@ use clvm_metadata::vg::Made;
 
 use crate::conf::{Conf, ConfError};
 
-/// Old files that one change takes away at most.
+/// The maximum number of old archives that one change removes.
 const REMOVED_MAX: u64 = 16;
 const DAY_SECONDS: u64 = 86400;
 const RECORD_BYTES: u64 = 8;
 
-/// See the module.
+/// The backup and archive settings, and the operations that use them.
 #[derive(Clone, Debug)]
 pub struct Backups {
     backup: Option<PathBuf>,
@@ -33,35 +33,35 @@ pub struct Backups {
     retain_days: u64,
 }
 
-/// A file of the archive.
+/// An archive or backup file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Archived {
-    /// Where it is.
+    /// The file's path.
     pub path: PathBuf,
-    /// The group's name.
+    /// The VG's name.
     pub group: String,
-    /// Why it was made.
+    /// Why the file was created.
     pub description: String,
-    /// When.
+    /// The creation time.
     pub time: u64,
 }
 
-/// When and by whom a copy is made.
+/// The creator information of a backup.
 #[derive(Clone, Copy, Debug)]
 pub struct Stamp<'a> {
-    /// As in the text; its description is replaced.
+    /// The creator information for the text. Its description is replaced.
     pub made: &'a Made,
-    /// Of the machine.
+    /// The host's time zone.
     pub local: LocalTime,
     /// The command line.
     pub command: &'a str,
 }
 
 impl Backups {
-    /// As lvm.conf says.
+    /// Reads the settings from lvm.conf.
     ///
     /// # Errors
-    /// A number is none.
+    /// A numeric setting is not a number.
     pub fn of(conf: &Conf) -> Result<Backups, ConfError> {
         let dir = |switch, name| conf.is_on(switch).then(|| conf.path(name));
         let number = |name| conf.number(name).map(|number| u64::try_from(number).unwrap_or(0));
@@ -73,7 +73,7 @@ impl Backups {
         })
     }
 
-    /// Keeps a group as it is before `stamp.command` changes it.
+    /// Archives a VG's metadata before `stamp.command` changes it.
     ///
     /// # Errors
     /// The file could not be written.
@@ -90,7 +90,7 @@ impl Backups {
         queues.close()
     }
 
-    /// Keeps it as it is now.
+    /// Backs up a VG's current metadata.
     ///
     /// # Errors
     /// The file could not be written.
@@ -101,10 +101,10 @@ impl Backups {
         state::write_durably(&dir.join(&group.name), text.as_bytes(), 0o600)
     }
 
-    /// A group is gone, or has another name: so has its backup.
+    /// Removes the backup of a VG that was removed or renamed.
     ///
     /// # Errors
-    /// The file is still there.
+    /// The file could not be removed.
     pub fn forget(&self, group: &str) -> io::Result<()> {
         match self.backup.as_ref().map(|dir| fs::remove_file(dir.join(group))) {
             Some(Err(e)) if e.kind() != io::ErrorKind::NotFound => Err(e),
@@ -112,12 +112,12 @@ impl Backups {
         }
     }
 
-    /// Whether there are backups.
+    /// Whether backups are enabled.
     pub fn is_on(&self) -> bool {
         self.backup.is_some()
     }
 
-    /// The same, and there are some in any case.
+    /// Returns these settings with backups enabled.
     #[must_use]
     pub fn always(self, conf: &Conf) -> Backups {
         Backups { backup: Some(conf.path("backup/backup_dir")), ..self }
@@ -138,20 +138,20 @@ fn make_dir(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Reads a copy.
+/// Reads a backup or archive file.
 ///
 /// # Errors
-/// There is none, or it is no text of a group.
+/// The file does not exist, or does not hold VG metadata.
 pub fn read(path: &Path) -> io::Result<(VolumeGroup, Made)> {
     let mut text = String::new();
     File::open(path)?.take(2 * TEXT_BYTES_MAX).read_to_string(&mut text)?;
     VolumeGroup::parse(&text).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// The copies of a group, or of all: those of the archive by their numbers, then the backup.
+/// Lists the files of one VG, or of all: the archives in numerical order, and then the backup.
 ///
 /// # Errors
-/// The folder cannot be read.
+/// The directory cannot be read.
 pub fn list(conf: &Conf, group: Option<&str>) -> io::Result<Vec<Archived>> {
     let mut found = Vec::new();
     let dir = conf.path("backup/archive_dir");
@@ -161,7 +161,7 @@ pub fn list(conf: &Conf, group: Option<&str>) -> io::Result<Vec<Archived>> {
     let paths = entries.into_iter().map(|(name, entry)| (dir.join(entry.file(&name)), name));
     let backup = group.map(|group| (conf.path("backup/backup_dir").join(group), group.to_owned()));
     for (path, group) in paths.chain(backup.filter(|(path, _)| path.exists())) {
-        // One that is damaged is none to go back to.
+        // Skip corrupt files, because they cannot be restored.
         if let Ok((_, made)) = read(&path) {
             found.push(Archived { path, group, description: made.description, time: made.time });
         }
@@ -169,7 +169,7 @@ pub fn list(conf: &Conf, group: Option<&str>) -> io::Result<Vec<Archived>> {
     Ok(found)
 }
 
-/// What makes a file's name.
+/// The numbers in an archive's file name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Entry {
     number: u32,
@@ -185,7 +185,7 @@ impl Entry {
         let (group, rest) = file.strip_suffix(".vg")?.rsplit_once('_')?;
         let (number, random) = rest.split_once('-')?;
         let entry = Entry { number: number.parse().ok()?, random: random.parse().ok()? };
-        // Only what can be found again by its numbers.
+        // Accept only names that can be reconstructed from their numbers.
         (entry.file(group) == file).then(|| (group.to_owned(), entry))
     }
 
@@ -210,15 +210,15 @@ fn entries(dir: &Path) -> io::Result<Vec<(String, Entry)>> {
     }
 }
 
-/// The rows of all groups. One process at a time has them.
+/// The archive queues of all VGs. Only one process has them open at a time.
 struct Queues<'d> {
     archive: &'d Path,
     dir: PathBuf,
-    /// Locked; it says at what time of the archive's folder the rows were right.
+    /// The lock file. It holds the mtime of the archive directory for which the queues are valid.
     stamp: File,
 }
 
-/// A row: the place of its first record that counts, then records.
+/// One queue file: the offset of the first live record, followed by the records.
 struct Row {
     file: File,
     first: u64,
@@ -240,7 +240,7 @@ impl<'d> Queues<'d> {
         if noted != queues.time()? {
             queues.make_anew()?;
         }
-        // Until this change is made, they are not.
+        // Mark the queues as invalid until this change is complete.
         queues.stamp.set_len(0)?;
         Ok(queues)
     }
@@ -296,7 +296,7 @@ impl<'d> Queues<'d> {
         row.file.write_all_at(&entry.bytes(), row.end)
     }
 
-    /// Takes away the first ones, as long as `least` stay and they are from before `oldest`.
+    /// Removes the oldest archives that are from before `oldest`, keeping at least `least`.
     fn expire(&self, group: &str, least: u64, oldest: u64) -> io::Result<()> {
         let mut row = self.row(group)?;
         for _ in 0..REMOVED_MAX {
@@ -367,7 +367,7 @@ mod tests {
         }
         backups.before(&group, &stamp, &mut random).unwrap();
         assert_eq!(archived(&conf), [4, 5, 6]);
-        // Another program has made one, which is seen by the time of the folder.
+        // Another program adds an archive, which is detected by the directory's mtime.
         let other = conf.path("backup/archive_dir").join("vg_x_00041-7.vg");
         std::fs::write(&other, "").unwrap();
         backups.before(&group, &stamp, &mut random).unwrap();

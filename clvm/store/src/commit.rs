@@ -1,7 +1,7 @@
-//! A change of a group, on its way to all devices.
+//! Writes a VG change to all of its devices.
 //!
-//! [`commit`] is the same for a command that works alone and for the node daemon: it checks again what is there, writes the text as
-//! [`clvm_metadata::commit`] has it, and then says to PVs that joined or left that they did.
+//! A standalone command and the node daemon both use [`commit`]. It rechecks the on-disk state, writes the text as
+//! [`clvm_metadata::commit`] specifies, and then updates the labels of PVs that joined or left.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,77 +16,77 @@ use clvm_metadata::{SECTOR_BYTES, Uuid, VolumeGroup};
 
 use crate::{Device, Looked};
 
-/// Devices that are written at a time.
+/// The number of devices that are written concurrently.
 const AT_A_TIME: usize = 64;
 
-/// What is to be written.
+/// A change to write.
 #[derive(Clone, Copy, Debug)]
 pub struct Change<'a> {
-    /// The group.
+    /// The VG's UUID.
     pub uuid: Uuid,
-    /// The seqno that the text was made from; 0: a new group.
+    /// The seqno that the change is based on, or 0 for a new VG.
     pub from: u32,
-    /// The whole next text; empty: the group goes.
+    /// The complete new text. An empty text removes the VG.
     pub text: &'a str,
 }
 
-/// Why nothing was changed, but for [`CommitError::Unsure`].
+/// Why a commit failed. Nothing was changed, except possibly with [`CommitError::Unsure`].
 #[derive(Debug, thiserror::Error)]
 pub enum CommitError {
-    /// It is no text of a group.
+    /// The text is not valid VG metadata.
     #[error("the text cannot be used: {0}")]
     Text(#[from] TextError),
-    /// It is the text of another group, or of none that could follow.
+    /// The text belongs to another VG, or its seqno is not newer.
     #[error("the text is of group {found} with seqno {seqno}, expected {expected} with a seqno after {from}")]
     Other {
-        /// Its UUID.
+        /// The UUID in the text.
         found: Uuid,
-        /// Its seqno.
+        /// The seqno in the text.
         seqno: u32,
-        /// The right UUID.
+        /// The expected UUID.
         expected: Uuid,
-        /// What it was made from.
+        /// The seqno that the change is based on.
         from: u32,
     },
-    /// Somebody else was faster.
+    /// Another change was committed first.
     #[error("the group has seqno {found}, and the change was made from {from}: read it again")]
     Stale {
-        /// On the disks; 0: there is no such group.
+        /// The seqno on disk, or 0 if the VG does not exist.
         found: u32,
-        /// What the change was made from.
+        /// The seqno that the change is based on.
         from: u32,
     },
-    /// A PV that is to join is in another group.
+    /// A PV to be added belongs to another VG.
     #[error("PV {0} belongs to volume group {1}")]
     Taken(String, String),
-    /// A PV that is to join is no longer on its device.
+    /// A PV to be added is no longer on its device.
     #[error("PV {0} was changed or removed by another command")]
     Gone(String),
-    /// It does not fit, or there is nowhere to write.
+    /// The text does not fit, or there is no metadata area to write to.
     #[error(transparent)]
     Refused(#[from] Refused),
-    /// No device took the writes.
+    /// The writes failed on all devices.
     #[error("{device}: {source}")]
     Io {
-        /// The last one.
+        /// The last device that failed.
         device: String,
-        /// Why.
+        /// Its error.
         source: io::Error,
     },
-    /// The last writes went to no device whole: the change may have been made or not. Who reads the group knows.
+    /// The final writes failed on all devices, so the change may or may not have taken effect. Reread the VG to find out.
     #[error("nobody knows whether the change was made: {device}: {source}")]
     Unsure {
-        /// The last one.
+        /// The last device that failed.
         device: String,
-        /// Why.
+        /// Its error.
         source: io::Error,
     },
 }
 
-/// What is to be told after a change that was made.
+/// The warnings from a successful commit.
 pub type Remarks = Vec<String>;
 
-/// Writes a change. `looked` has the devices of the group, with those of PVs that join or leave, as they are now.
+/// Writes a change. `looked` must be a fresh scan of the VG's devices, including those of PVs that join or leave.
 ///
 /// # Errors
 /// See [`CommitError`].
@@ -95,7 +95,8 @@ pub fn commit(looked: &Looked, change: &Change<'_>) -> Result<Remarks, CommitErr
     commit_group(looked, change, next.as_ref().map(|(next, _)| next))
 }
 
-/// The same for whoever has the group of the text, read from it or checked and printed to it; none where the group goes.
+/// Writes a change whose VG the caller already has, either parsed from the text or checked and printed to it. `next` is `None` if
+/// the VG is removed.
 ///
 /// # Errors
 /// See [`CommitError`].
@@ -132,7 +133,7 @@ pub fn commit_group(
     Ok(remarks)
 }
 
-/// Checks, without a write, that the disks still have what a change was planned from, and that its text fits.
+/// Checks, without writing, that the disks still hold the metadata that a change is based on, and that its text fits.
 ///
 /// # Errors
 /// See [`CommitError`].
@@ -160,7 +161,7 @@ pub fn check(looked: &Looked, change: &Change<'_>, next: Option<&VolumeGroup>) -
     Ok(())
 }
 
-/// The text and its headers, step by step.
+/// Writes the text and its headers, step by step.
 fn bring(
     looked: &Looked,
     text: &str,
@@ -189,7 +190,7 @@ fn bring(
     }
 }
 
-/// Does all writes, each device's in order and flushed. Gives those that failed.
+/// Performs the writes in order for each device, and flushes it. Returns the devices that failed.
 fn write_all(looked: &Looked, writes: &[Write]) -> Vec<(usize, io::Error)> {
     let mut of_devices: BTreeMap<usize, Vec<&Write>> = BTreeMap::new();
     writes.iter().for_each(|write| of_devices.entry(write.device).or_default().push(write));
@@ -216,10 +217,10 @@ fn write_all(looked: &Looked, writes: &[Write]) -> Vec<(usize, io::Error)> {
     failed
 }
 
-/// PVs that belong to no group any more: their areas are empty, and their labels say so.
+/// Turns PVs that have left their VG into orphans: clears the in-use flag in their labels, and empties their metadata areas.
 fn free(looked: &Looked, gone: &[usize]) -> Result<Remarks, CommitError> {
     let mut remarks = Remarks::new();
-    // The labels first: whatever is said to be in use, without a text that says by whom, nobody takes.
+    // Update the labels first: a PV that is marked as in use but has no metadata cannot be reused.
     gone.iter().for_each(|at| mark(looked, *at, false, &mut remarks));
     let areas = |at: &usize| {
         let found = looked.found[*at].iter().flat_map(|found| &found.areas);
@@ -240,7 +241,7 @@ fn free(looked: &Looked, gone: &[usize]) -> Result<Remarks, CommitError> {
     Ok(remarks)
 }
 
-/// Has the label say whether the PV is in a group. The group is right without it, and the next change tries again.
+/// Updates the in-use flag in a PV's label. A failure is only a warning: the VG is valid without it, and the next change retries.
 fn mark(looked: &Looked, at: usize, is_used: bool, remarks: &mut Remarks) {
     let Some(FoundPv { label, .. }) = &looked.found[at] else { return };
     if label.is_used() == Some(is_used) {
@@ -249,7 +250,7 @@ fn mark(looked: &Looked, at: usize, is_used: bool, remarks: &mut Remarks) {
     let (device, sector) = (&looked.devices[at], label.sector * SECTOR_BYTES);
     let mut label = label.clone().used(is_used);
     if !is_used {
-        // A size that was said to be smaller was for the group.
+        // A size override applied only while the PV was in the VG.
         label.device_bytes = device.size_bytes() - device.size_bytes() % SECTOR_BYTES;
     }
     if let Err(error) = device.write(sector, &label.encode()).and_then(|()| device.flush()) {
@@ -257,11 +258,11 @@ fn mark(looked: &Looked, at: usize, is_used: bool, remarks: &mut Remarks) {
     }
 }
 
-/// Puts right what a commit that was cut off left behind, and frees PVs that their group went on without. Gives the devices that were
-/// written to.
+/// Repairs the metadata after an interrupted commit, and frees PVs that were removed from the VG while they were missing. Returns
+/// the devices that were written to.
 ///
 /// # Errors
-/// No device took it.
+/// The writes failed on all devices.
 pub fn repair(looked: &Looked, uuid: Uuid) -> Result<Vec<String>, CommitError> {
     let Some(found) = looked.group(uuid) else { return Ok(Vec::new()) };
     let mut written = Vec::new();
@@ -288,10 +289,10 @@ pub fn repair(looked: &Looked, uuid: Uuid) -> Result<Vec<String>, CommitError> {
     Ok(written.into_iter().map(|at| looked.devices[at].name().to_owned()).collect())
 }
 
-/// Whether areas of a PV are out of use (`--metadataignore`): the headers that say so, or the reverse. The texts stay where they are.
+/// Sets or clears the ignore flag (`--metadataignore`) in a PV's area headers. The texts stay in place.
 ///
 /// # Errors
-/// The device did not take them.
+/// A write failed.
 pub fn ignore(looked: &Looked, at: usize, is_ignored: bool) -> io::Result<()> {
     let device = &looked.devices[at];
     for found in looked.found[at].iter().flat_map(|pv| &pv.areas) {
@@ -303,7 +304,7 @@ pub fn ignore(looked: &Looked, at: usize, is_ignored: bool) -> io::Result<()> {
     device.flush()
 }
 
-/// The PVs that are away are marked as such in what is written next.
+/// Whether no PV of the VG is marked as missing.
 pub fn is_whole(group: &VolumeGroup) -> bool {
     !group.pvs.iter().any(|pv| pv.flags.has(&Flags::MISSING))
 }

@@ -16,47 +16,47 @@ use rustix::io::Errno;
 
 use crate::Identity;
 
-/// Pages of the kernel's cache; what it keeps of a disk it keeps by these.
+/// The page size, which is the granularity of the kernel's cache of a disk.
 const PAGE_BYTES: u64 = 4096;
-/// How long a device that hangs is kept open for a process that ends.
+/// How long a helper keeps a hung device open, so that this process can exit.
 const KEPT_SECONDS: &str = "30";
 
-/// A device that can be read and written by whoever waits for it.
+/// A device with blocking reads and writes.
 pub trait Device: Send + Sync {
-    /// As users know it: `/dev/sdb`, or the name that the node daemon has for it.
+    /// Returns the name that users know: a path such as `/dev/sdb`, or the node daemon's name for the device.
     fn name(&self) -> &str;
-    /// Its size.
+    /// Returns the device's size.
     fn size_bytes(&self) -> u64;
-    /// Which file or kernel device it is; `None` for a device of the node daemon.
+    /// Identifies the file or kernel device. Returns `None` for a device of the node daemon.
     fn identity(&self) -> Option<Identity> {
         None
     }
-    /// Whether another user, such as an iSCSI target, has it open exclusively.
+    /// Whether another user, such as an iSCSI target, has the device open exclusively.
     fn is_claimed(&self) -> bool {
         false
     }
-    /// Closes it until the next read or write, so that this process does not count as its user.
+    /// Closes the device until the next read or write, so that this process does not count as its user.
     fn close(&self) {}
-    /// 1 for a device of the node daemon, which may be backed by a file or kernel device.
+    /// Returns the stacking level: 1 for a device of the node daemon, which may be backed by a file or kernel device.
     fn layer(&self) -> u8 {
         0
     }
-    /// Fills `bytes` with what is at `offset` now, also where another machine wrote it.
+    /// Reads the current data at `offset`, even if another host wrote it.
     ///
     /// # Errors
-    /// The device does not have all of them.
+    /// The device cannot supply all the bytes.
     fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()>;
-    /// Writes; durable after the next [`Device::flush`].
+    /// Writes data, which is durable after the next [`Device::flush`].
     ///
     /// # Errors
-    /// Some of the bytes may have been written.
+    /// The write failed. Some of the bytes may have been written.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Everything that was written is on the medium.
+    /// Puts all earlier writes on stable storage.
     ///
     /// # Errors
-    /// Nobody knows what is there.
+    /// The flush failed, and the on-disk state is unknown.
     fn flush(&self) -> io::Result<()>;
-    /// The device hangs, and the process is to end all the same.
+    /// Arranges for the process to be able to exit although this device hangs.
     fn leave(&self) {}
 }
 
@@ -66,8 +66,8 @@ impl fmt::Debug for dyn Device {
     }
 }
 
-/// A regular file, or a block device of the kernel. It is open for writing from the first write on: whoever closes a disk that was open for
-/// writing has udev look at it anew, and a report is not to do that.
+/// A regular file or a kernel block device. It is opened for writing only on the first write. Closing a disk that was open for
+/// writing makes udev rescan it, which a report must not cause.
 #[derive(Debug)]
 pub struct FileDevice {
     name: String,
@@ -95,10 +95,10 @@ fn open_disk(path: &Path) -> io::Result<(File, Identity)> {
 }
 
 impl FileDevice {
-    /// Opens it.
+    /// Opens a file or block device for reading.
     ///
     /// # Errors
-    /// There is none, or it is neither a file nor a block device.
+    /// The path does not exist, or is neither a file nor a block device.
     pub fn open(path: &Path) -> io::Result<FileDevice> {
         let (mut file, identity) = open_disk(path)?;
         let size_bytes = file.seek(SeekFrom::End(0))?;
@@ -121,7 +121,7 @@ impl FileDevice {
         Ok(Arc::clone(lock(&self.handles).reader.insert(Arc::new(file))))
     }
 
-    /// The same device, and not what has its name by now.
+    /// Returns a writable handle to the same device, even if its name now refers to another.
     fn writer(&self) -> io::Result<Arc<File>> {
         if let Some(writer) = &lock(&self.handles).writer {
             return Ok(Arc::clone(writer));
@@ -132,12 +132,12 @@ impl FileDevice {
         Ok(Arc::clone(lock(&self.handles).writer.get_or_insert(Arc::new(opened))))
     }
 
-    /// Another machine may have written to a shared disk since the kernel read these pages.
+    /// Drops cached pages, because another host may have written to a shared disk since the kernel read them.
     fn forget_pages(&self, file: &File, offset: u64, bytes: usize) {
         if self.is_block() {
             let start = offset - offset % PAGE_BYTES;
             let len = std::num::NonZeroU64::new((offset - start + bytes as u64).next_multiple_of(PAGE_BYTES));
-            // Without it, the pages are as fresh as they were.
+            // If this fails, the cached pages are no staler than before.
             let _ = fadvise(file, start, len, Advice::DontNeed);
         }
     }
@@ -159,7 +159,7 @@ impl Device for FileDevice {
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        // A page is read before a part of it is written.
+        // A partial page write reads the page first, so that must be fresh too.
         self.forget_pages(&*self.reader()?, offset, bytes.len());
         if offset.saturating_add(bytes.len() as u64) > self.size_bytes {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "beyond the end of the device"));
@@ -189,24 +189,24 @@ impl Device for FileDevice {
         drop(handles);
     }
 
-    /// Who closes a block device last waits for what is being read, and cannot be ended. So somebody else keeps it open until this
-    /// process is gone.
+    /// The last close of a block device waits for pending reads and cannot be interrupted. A helper process therefore keeps the
+    /// device open until this process has exited.
     fn leave(&self) {
         let reader = lock(&self.handles).reader.clone();
         let Some(Ok(file)) = reader.map(|file| file.try_clone()) else { return };
         if self.is_block() {
             let mut keeper = Command::new("sleep");
             keeper.arg(KEPT_SECONDS).stdin(file).stdout(Stdio::null()).stderr(Stdio::null());
-            // Without it, the end takes as long as the device.
+            // If this fails, the exit blocks for as long as the device hangs.
             drop(keeper.current_dir("/").process_group(0).spawn());
         }
     }
 }
 
-/// Whether the kernel uses a device itself: for a file system, as swap, or below another device. Files are never used by it.
+/// Whether the kernel itself uses a device: for a file system, as swap, or under another device. This is never true of a file.
 ///
 /// # Errors
-/// It cannot be opened.
+/// The device cannot be opened.
 pub fn is_used(path: &Path) -> io::Result<bool> {
     if !std::fs::metadata(path)?.file_type().is_block_device() {
         return Ok(false);
@@ -222,7 +222,7 @@ pub fn is_used(path: &Path) -> io::Result<bool> {
 /// Opens a file or a kernel device.
 ///
 /// # Errors
-/// There is none.
+/// No such file or device exists.
 pub fn open(path: &Path) -> io::Result<Arc<dyn Device>> {
     Ok(Arc::new(FileDevice::open(path)?))
 }
@@ -278,7 +278,7 @@ mod tests {
         device.read(0, &mut [0; 512]).unwrap();
         device.flush().unwrap();
         assert_eq!(writers(), 0);
-        // The name may lead elsewhere by now.
+        // The name may refer to something else by now.
         let other = folder.path("other");
         std::fs::rename(&path, &other).unwrap();
         device.write(0, &[1; 512]).unwrap();

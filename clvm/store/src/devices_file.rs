@@ -14,7 +14,7 @@ use crate::{Conf, Device, Identity};
 /// The largest file that is read.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// See the module.
+/// A parsed devices file.
 #[derive(Clone, Debug)]
 pub struct DevicesFile {
     /// Where it was read from.
@@ -68,7 +68,7 @@ impl Entry {
         (!entry.id.is_empty() || entry.pv.is_some()).then_some(entry)
     }
 
-    /// Whether the device has this entry's hardware identifier; `None` if that cannot be known.
+    /// Whether the device has this entry's hardware identifier, or `None` if that cannot be determined.
     fn has_hardware_id(&self, device: &dyn Device) -> Option<bool> {
         let (_, attributes) = ATTRIBUTES.iter().find(|(id_type, _)| *id_type == self.id_type)?;
         let identity = device.identity()?;
@@ -137,7 +137,7 @@ impl DevicesFile {
         self.entries.iter().any(|entry| entry.has_hardware_id(device) != Some(false))
     }
 
-    /// For each device with the PV that it has, whether it is listed.
+    /// Returns whether each device, given with the UUID of its PV, is listed.
     pub fn lists(&self, devices: &[(&dyn Device, Option<Uuid>)]) -> Vec<bool> {
         let mut listed = vec![false; devices.len()];
         self.entries.iter().flat_map(|entry| entry.select(devices)).for_each(|index| listed[index] = true);

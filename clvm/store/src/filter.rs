@@ -1,21 +1,21 @@
-//! `devices/filter` and `devices/global_filter`: which devices are looked at.
+//! `devices/filter` and `devices/global_filter`, which select the devices to scan.
 
 use regex_lite::Regex;
 
 use crate::conf::{Conf, ConfError};
 
-/// Letters of one pattern.
+/// The maximum length of a pattern.
 const PATTERN_BYTES_MAX: usize = 4096;
 
-/// Patterns in their order; the first one that a name fits decides.
+/// An ordered list of patterns. The first one that matches a name decides.
 #[derive(Clone, Debug, Default)]
 pub struct Filter(Vec<(bool, Regex)>);
 
 impl Filter {
-    /// Reads patterns like `a|^/dev/sd|` and `r/.*/`.
+    /// Parses patterns such as `a|^/dev/sd|` and `r/.*/`.
     ///
     /// # Errors
-    /// One of them is none.
+    /// A pattern is invalid.
     pub fn new(name: &str, patterns: &[String]) -> Result<Filter, ConfError> {
         let read = |pattern: &String| {
             let wrong = |right: &str| ConfError::Value {
@@ -45,21 +45,21 @@ impl Filter {
         patterns.iter().map(read).collect::<Result<_, _>>().map(Filter)
     }
 
-    /// Both of lvm.conf.
+    /// Reads both filters from lvm.conf.
     ///
     /// # Errors
-    /// One of their patterns is none.
+    /// A pattern is invalid.
     pub fn of(conf: &Conf) -> Result<[Filter; 2], ConfError> {
         let read = |name| Filter::new(name, &conf.list(name));
         Ok([read("devices/global_filter")?, read("devices/filter")?])
     }
 
-    /// Whether there is no pattern.
+    /// Whether the filter has no patterns.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether a device with these names is looked at: one name that is accepted is enough, and so is one that no pattern fits.
+    /// Whether a device with these names is scanned. It is if any name is accepted, or if no pattern matches any name.
     pub fn accepts(&self, names: &[impl AsRef<str>]) -> bool {
         let mut is_rejected = false;
         for name in names {

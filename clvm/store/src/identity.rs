@@ -1,4 +1,4 @@
-//! What a path leads to. Names of disks change, and one disk has many, so disks are compared by [`Identity`].
+//! Identifies the disk behind a path. Disk names change and one disk has many, so disks are compared by [`Identity`].
 
 use std::collections::HashMap;
 use std::fs::{self, Metadata};
@@ -15,12 +15,12 @@ pub enum Identity {
 }
 
 impl Identity {
-    /// What `path` leads to now.
+    /// Returns the identity of what `path` refers to now.
     pub fn of(path: impl AsRef<Path>) -> Option<Identity> {
         Identity::from_metadata(&fs::metadata(path).ok()?)
     }
 
-    /// `None` for anything but a block device or a regular file.
+    /// Returns `None` for anything but a block device or a regular file.
     pub fn from_metadata(metadata: &Metadata) -> Option<Identity> {
         if metadata.file_type().is_block_device() {
             return Some(Identity::Block(metadata.rdev()));
@@ -70,7 +70,7 @@ impl Identity {
 #[derive(Clone, Debug, Default)]
 pub struct Attached(HashMap<Identity, String>);
 
-/// How a kernel block device relates to a device of the node daemon, which is given by its name.
+/// How a kernel block device relates to the named device of the node daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presents<'a> {
     /// It is that device.
@@ -80,13 +80,13 @@ pub enum Presents<'a> {
 }
 
 impl Attached {
-    /// From the daemon's name and the block device of each attachment.
+    /// Builds the map from each attachment's name in the daemon and its block device.
     pub fn new(attachments: impl IntoIterator<Item = (String, PathBuf)>) -> Attached {
         let entry = |(name, path): (String, PathBuf)| Some((Identity::of(path)?, name));
         Attached(attachments.into_iter().filter_map(entry).collect())
     }
 
-    /// What `identity` presents, if it belongs to an attachment.
+    /// Returns the daemon's device that `identity` presents, if it belongs to an attachment.
     pub fn presents(&self, identity: Identity) -> Option<Presents<'_>> {
         if self.0.is_empty() {
             return None;

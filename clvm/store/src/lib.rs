@@ -1,4 +1,4 @@
-//! The volume groups of a machine: which devices are looked at, what they say, and how a change reaches all of them.
+//! The volume groups of a host: which devices are scanned, what they contain, and how a change is written to all of them.
 //!
 //! ```text
 //!   lvm.conf ─▶ places ─▶ open ─▶ look ─▶ Looked: devices, PVs, groups
@@ -7,19 +7,19 @@
 //!                          backup ─▶ commit ─▶ all devices ─▶ backup
 //! ```
 //!
-//! | part | what it is |
+//! | part | purpose |
 //! |---|---|
-//! | [`Device`] | what is read and written: a file, a kernel device, or what the caller has |
-//! | [`conf`], [`filter`], [`places`] | lvm.conf, and the devices that it has looked at |
-//! | [`identity`], [`devices_file`] | which disk a path leads to, and whether it may be used |
-//! | [`mapper`] | volumes that the kernel's device-mapper has active |
-//! | [`zeroing`] | the start of new metadata volumes |
-//! | [`mod@look`] | what they say, each within a time limit |
-//! | [`owner`] | which machine a group belongs to |
-//! | [`lock`] | locks of groups that one machine has for itself |
-//! | [`commit`] | the writes of a change, also of one that the node daemon makes |
-//! | [`backup`] | copies of the texts as files |
-//! | [`pv`], [`signatures`] | labels, and what else a device may look like |
+//! | [`Device`] | I/O to a file, a kernel device, or a device that the caller supplies |
+//! | [`conf`], [`filter`], [`places`] | lvm.conf, and the devices that it selects for scanning |
+//! | [`identity`], [`devices_file`] | which disk a path refers to, and whether it may be used |
+//! | [`mapper`] | volumes that are active in the kernel's device-mapper |
+//! | [`zeroing`] | zeroes the start of new metadata volumes |
+//! | [`mod@look`] | scans devices, each with a timeout |
+//! | [`owner`] | which host owns a VG |
+//! | [`lock`] | host-local VG locks |
+//! | [`commit`] | writes a change, for commands and for the node daemon |
+//! | [`backup`] | metadata backups and archives |
+//! | [`pv`], [`signatures`] | PV labels, and the signatures of other formats |
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod backup;

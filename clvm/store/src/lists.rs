@@ -1,17 +1,18 @@
-//! Which volumes a machine may activate: the lists of lvm.conf, and the machine's own tags.
+//! Which volumes a host may activate: the volume lists in lvm.conf, and the host's tags.
 
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::Conf;
 
-/// What may be active on this machine at all.
+/// The setting that lists the volumes which may be active on this host.
 pub const VOLUMES: &str = "activation/volume_list";
-/// What becomes active without being named.
+/// The setting that lists the volumes which are activated automatically.
 pub const AUTOMATIC: &str = "activation/auto_activation_volume_list";
-/// What is activated read-only.
+/// The setting that lists the volumes which are activated read-only.
 const READ_ONLY: &str = "activation/read_only_volume_list";
 
-/// The machine's tags: its name where `tags/hosttags` says so, and each section below `tags` that is for all machines or names this one.
+/// Returns the host's tags: its name if `tags/hosttags` is set, and each section under `tags` that applies to all hosts or lists
+/// this one.
 pub fn host_tags(conf: &Conf) -> Vec<String> {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let is_ours = |tag: &&str| {
@@ -23,28 +24,28 @@ pub fn host_tags(conf: &Conf) -> Vec<String> {
     conf.is_on("tags/hosttags").then(|| host.clone()).into_iter().chain(named).collect()
 }
 
-/// One of the two lists.
+/// A volume list from lvm.conf.
 #[derive(Clone, Debug)]
 pub struct List {
-    /// None: it admits all.
+    /// The entries. `None` admits all volumes.
     entries: Option<Vec<String>>,
     host_tags: Vec<String>,
 }
 
 impl List {
-    /// That of a setting. A machine that has tags and no [`VOLUMES`] activates what has one of its tags.
+    /// Reads a list from a setting. A host that has tags but no [`VOLUMES`] activates the volumes that have one of its tags.
     pub fn of(conf: &Conf, setting: &str) -> List {
         let host_tags = host_tags(conf);
         let usual = (setting == VOLUMES && !host_tags.is_empty()).then(|| vec!["@*".to_owned()]);
         List { entries: conf.get(setting).map(|_| conf.list(setting)).or(usual), host_tags }
     }
 
-    /// The volumes that are activated read-only; none if the setting is absent.
+    /// Reads the list of volumes that are activated read-only. It is empty if the setting is absent.
     pub fn read_only(conf: &Conf) -> List {
         List { entries: Some(conf.list(READ_ONLY)), host_tags: host_tags(conf) }
     }
 
-    /// Whether it names an LV, its group, or a tag of either; `@*` stands for the machine's tags.
+    /// Whether the list names an LV, its VG, or a tag of either. `@*` stands for the host's tags.
     pub fn admits(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
         let has = |tag: &str| group.tags.iter().chain(&lv.tags).any(|has| has == tag);
         let is_it = |entry: &String| match entry.strip_prefix('@') {

@@ -1,7 +1,7 @@
-//! Locks of groups that one machine has for itself: files below `global/locking_dir`, as lvm2 has them.
+//! Host-local VG locks. As in lvm2, they are files in `global/locking_dir`.
 //!
-//! Who waits does so in line: everybody takes `V_NAME:aux` first, and a writer keeps it until it has the group, so that readers who come
-//! later wait behind it. Whoever waits too long learns who has the lock.
+//! Waiters queue fairly. Everyone takes `V_NAME:aux` first, and a writer keeps it until it has the VG lock, so later readers wait
+//! behind the writer. A timeout reports who holds the lock.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -14,49 +14,49 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::conf::Conf;
 
-/// How long a command waits for a group.
+/// How long a command waits for a VG lock.
 pub const LIMIT: Duration = Duration::from_secs(60);
 
-/// What somebody wants to do.
+/// The lock mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Look on, as others do.
+    /// Shared, for reading.
     Read,
-    /// Change it, alone.
+    /// Exclusive, for changes.
     Write,
 }
 
-/// Why there is no lock.
+/// Why a lock was not acquired.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// Somebody else has it.
+    /// Another process holds the lock.
     #[error("{} is locked by {}{}", path.display(), named(holders), waited(*limit))]
     Taken {
-        /// The file.
+        /// The lock file.
         path: PathBuf,
-        /// The processes that have it, as far as they can be seen.
+        /// The processes that hold it, as far as they are visible.
         holders: Vec<Holder>,
-        /// So long was waited.
+        /// How long this process waited.
         limit: Duration,
     },
-    /// The system refused.
+    /// A system call failed.
     #[error("{}: {source}", path.display())]
     Io {
-        /// The file.
+        /// The lock file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: io::Error,
     },
 }
 
-/// A process with a lock.
+/// A process that holds a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holder {
-    /// Its number.
+    /// The process ID.
     pub pid: u32,
-    /// How it was called.
+    /// The command line.
     pub command: String,
-    /// For how long it has been there, in seconds.
+    /// How long the process has been running, in seconds.
     pub age: Option<u64>,
 }
 
@@ -76,7 +76,7 @@ fn waited(limit: Duration) -> String {
     if limit.is_zero() { String::new() } else { format!("; waited {} s", limit.as_secs()) }
 }
 
-/// A lock; dropped, it is free.
+/// A held lock. Dropping it releases it.
 #[derive(Debug)]
 pub struct Lock {
     file: File,
@@ -85,7 +85,8 @@ pub struct Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Files of groups that are gone would stay for ever. Only who has it alone may take the file away, and only this one.
+        // Remove the file, or those of removed VGs would stay forever. Only the sole holder may do so, and only if the path still
+        // refers to this file.
         let is_alone = flock(&self.file, FlockOperation::NonBlockingLockExclusive).is_ok();
         if is_alone && is_at(&self.file, &self.path) {
             let _ = std::fs::remove_file(&self.path);
@@ -100,20 +101,20 @@ fn is_at(file: &File, path: &Path) -> bool {
     }
 }
 
-/// The file of a group's lock.
+/// Returns the path of a VG's lock file.
 pub fn path(conf: &Conf, group: &str) -> PathBuf {
     conf.path("global/locking_dir").join(format!("V_{group}"))
 }
 
-/// The file of the lock that stands for all PVs without a group.
+/// Returns the path of the global lock file, which covers all orphan PVs.
 pub fn global_path(conf: &Conf) -> PathBuf {
     conf.path("global/locking_dir").join("P_global")
 }
 
-/// Takes a lock, and waits for it until `limit`.
+/// Takes a lock, waiting up to `limit`.
 ///
 /// # Errors
-/// Somebody has it all the time, or the file cannot be made.
+/// The wait timed out, or the file cannot be created.
 pub fn take(path: &Path, mode: Mode, limit: Duration) -> Result<Lock, LockError> {
     let failed = |source| LockError::Io { path: path.to_owned(), source };
     path.parent().map_or(Ok(()), state::make_dir).map_err(failed)?;
@@ -121,7 +122,7 @@ pub fn take(path: &Path, mode: Mode, limit: Duration) -> Result<Lock, LockError>
     let mut name = path.as_os_str().to_owned();
     name.push(":aux");
     let line = wait(Path::new(&name), FlockOperation::LockExclusive, until, limit)
-        // Who is first in line waits for the lock itself.
+        // Report the holders of the lock itself, because the first in the queue is only waiting for it.
         .map_err(|error| with_holders_of(error, path))?;
     let wanted = match mode {
         Mode::Write => FlockOperation::LockExclusive,
@@ -154,15 +155,15 @@ fn wait(path: &Path, wanted: FlockOperation, until: Instant, limit: Duration) ->
             Ok(file) => LockError::Taken { path: path.to_owned(), holders: holders(&file), limit },
             Err(source) => failed(source),
         })?;
-        // Who had it before may have taken the file away.
+        // The previous holder may have removed the file.
         if is_at(&file, path) {
             return Ok(Lock { file, path: path.to_owned() });
         }
     }
 }
 
-/// A lock that is not free is waited for in the kernel, which has a queue, by a thread: the wait itself has no limit. A file that comes
-/// too late is closed, and free again.
+/// Locks a file with a deadline. If the lock is busy, a thread waits for it in the kernel's queue, because flock has no timeout.
+/// A lock that is granted too late is released by closing the file.
 fn lock(file: File, wanted: FlockOperation, until: Instant) -> Result<File, Result<File, io::Error>> {
     let at_once = match wanted {
         FlockOperation::LockShared => FlockOperation::NonBlockingLockShared,
@@ -182,7 +183,7 @@ fn lock(file: File, wanted: FlockOperation, until: Instant) -> Result<File, Resu
                 taken => break taken,
             }
         };
-        // Nobody waits any more: the clone of the other end was closed, and this one frees it.
+        // If the waiter has timed out, it has closed its clone of the file, and dropping this one releases the lock.
         drop(tell.send(taken.map(|()| file).map_err(io::Error::from)));
     });
     match hear.recv_timeout(until.saturating_duration_since(Instant::now())) {
@@ -191,16 +192,17 @@ fn lock(file: File, wanted: FlockOperation, until: Instant) -> Result<File, Resu
     }
 }
 
-/// How long a process has been there: proc_pid_stat(5), field 22, by proc_uptime(5).
+/// Returns a process's age, from field 22 of proc_pid_stat(5) and from proc_uptime(5).
 fn age(pid: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name before may have anything in it.
+    // The command name before the fields may contain any character.
     let ticks: u64 = stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()?;
     let up: f64 = std::fs::read_to_string("/proc/uptime").ok()?.split(' ').next()?.parse().ok()?;
     Some((up as u64).saturating_sub(ticks / rustix::param::clock_ticks_per_second()))
 }
 
-/// The processes that have a file locked. Of /proc/locks: `3: FLOCK  ADVISORY  WRITE 4711 00:1b:815 0 EOF`; who waits has `->` there.
+/// Returns the processes that have locked a file. A line of /proc/locks looks like `3: FLOCK  ADVISORY  WRITE 4711 00:1b:815 0
+/// EOF`, and a waiter's line has `->` before `FLOCK`.
 fn holders(file: &File) -> Vec<Holder> {
     let Ok(inode) = file.metadata().map(|known| known.ino().to_string()) else { return Vec::new() };
     let find = || -> Vec<u32> {
@@ -212,7 +214,7 @@ fn holders(file: &File) -> Vec<Holder> {
         };
         locks.lines().filter_map(holder).collect()
     };
-    // While others take locks, some are left out of what is read.
+    // Retry, because a read of /proc/locks can skip entries while other processes take locks.
     let pids = (0..5).map(|_| find()).find(|pids| !pids.is_empty()).unwrap_or_default();
     let command = |pid: u32| {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();

@@ -1,6 +1,7 @@
-//! What all devices say: their PVs, and the groups that these make up.
+//! Scans devices for PVs, and assembles their VGs.
 //!
-//! Each device is read by a thread of its own and has a time limit. One that does not answer is named, and the rest is told all the same.
+//! Devices are read on separate threads, each with a timeout. A device that does not respond is reported, and the scan returns
+//! the rest.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ops::Range;
@@ -19,21 +20,21 @@ use crate::devices_file::DevicesFile;
 use crate::signatures::{ArrayChecks, array_member};
 use crate::{Conf, Device, Identity};
 
-/// How long a device may take to say what it is.
+/// The timeout for scanning one device.
 pub const LIMIT: Duration = Duration::from_secs(3);
-/// Devices that are read at a time.
+/// The number of devices that are read concurrently.
 const AT_A_TIME: usize = 32;
 
-/// See the module.
+/// The result of a scan.
 #[derive(Debug, Default)]
 pub struct Looked {
-    /// All that were looked at.
+    /// All scanned devices.
     pub devices: Vec<Arc<dyn Device>>,
-    /// At the place of its device, each PV that there is. Of several with one UUID, only the one that counts.
+    /// The PV on each device, by device index. Of several PVs with the same UUID, only the chosen one is included.
     pub found: Vec<Option<FoundPv>>,
-    /// The groups. PVs that are not there have [`Flags::MISSING`], and all others the names of their devices.
+    /// The VGs. Missing PVs have [`Flags::MISSING`], and all others have their current device names.
     pub survey: Survey,
-    /// What was not as it should be.
+    /// The problems that the scan found.
     pub remarks: Vec<Remark>,
     /// Devices with a PV that another device has too.
     pub duplicates: Vec<Duplicate>,
@@ -44,18 +45,18 @@ pub struct Looked {
 /// A second disk with the UUID of a PV: a clone, a snapshot of an array, or an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Duplicate {
-    /// The label of the device that is ignored.
+    /// The label of the ignored device.
     pub label: Label,
     /// The name of that device.
     pub ignored: String,
-    /// The name of the device that stands for the PV in reports.
+    /// The name of the device that represents the PV in reports.
     pub chosen: String,
     /// Whether active volumes use the chosen device. Otherwise nothing shows which one is the original.
     pub is_in_use: bool,
 }
 
 impl Duplicate {
-    /// Names both devices, and says how to get rid of one.
+    /// Returns a message that names both devices and says how to remove one.
     pub fn advice(&self) -> String {
         let Duplicate { label, ignored, chosen, .. } = self;
         format!(
@@ -65,14 +66,14 @@ impl Duplicate {
     }
 }
 
-/// Which of the devices that were read count as PVs.
+/// The rules that decide which scanned devices count as PVs.
 #[derive(Clone, Debug, Default)]
 pub struct Rules {
-    /// Members of arrays are no PVs.
+    /// The kinds of array members that do not count as PVs.
     pub arrays: ArrayChecks,
-    /// Nor are devices that this file does not list.
+    /// The devices file. Devices that it does not list do not count as PVs.
     pub devices_file: Option<DevicesFile>,
-    /// The names of the devices that active volumes use, by their PVs. A copy never replaces one of them.
+    /// The names of the devices that active volumes use, by PV UUID. A copy never replaces one of them.
     pub in_use: BTreeMap<Uuid, String>,
 }
 
@@ -92,26 +93,26 @@ impl Rules {
     }
 }
 
-/// See [`Looked::remarks`].
+/// A problem in [`Looked::remarks`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Remark {
-    /// It did not answer in time.
+    /// The device did not respond in time.
     #[error("Device {0} did not answer within {1} s and is passed over.")]
     Silent(String, u64),
-    /// Its first sectors cannot be read.
+    /// The device's first sectors cannot be read.
     #[error("Device {0} cannot be read: {1}.")]
     Unreadable(String, String),
-    /// It looks like a PV and is none.
+    /// The device has an invalid PV label.
     #[error("Device {0}: {1}.")]
     Label(String, LabelError),
-    /// Two devices say that they are the same PV: the one that is left out, the UUID, the one that counts.
+    /// Two devices claim to be the same PV: the ignored device, the UUID, and the chosen device.
     #[error("Not using device {0} for PV {1}: {2} has the same UUID.")]
     Twice(String, Uuid, String),
 }
 
 type Answer = Result<Result<FoundPv, LabelError>, std::io::Error>;
 
-/// Devices that nobody reads yet, with their places.
+/// The devices that have not been read yet, with their indices.
 type Queue = Mutex<VecDeque<(usize, Arc<dyn Device>)>>;
 
 enum Said {
@@ -119,12 +120,12 @@ enum Said {
     Read(usize, Box<Answer>),
 }
 
-/// Reads devices that were selected before.
+/// Scans devices that have already been selected.
 pub fn look(devices: Vec<Arc<dyn Device>>, limit: Duration) -> Looked {
     look_with(devices, limit, &Rules::default())
 }
 
-/// Reads devices, and applies `rules`. Several names of one device count once.
+/// Scans devices, and applies `rules`. Several names of one device count once.
 pub fn look_with(mut devices: Vec<Arc<dyn Device>>, limit: Duration, rules: &Rules) -> Looked {
     let (mut looked, mut seen) = (Looked::default(), HashSet::new());
     devices.retain(|device| device.identity().is_none_or(|identity| seen.insert(identity)));
@@ -153,7 +154,7 @@ pub fn look_with(mut devices: Vec<Arc<dyn Device>>, limit: Duration, rules: &Rul
     looked
 }
 
-/// The answer of each device; `None` if it did not answer in time.
+/// Returns the result for each device, or `None` if it did not respond in time.
 fn read_all(devices: &[Arc<dyn Device>], limit: Duration, arrays: ArrayChecks) -> Vec<Option<Answer>> {
     let mut answers: Vec<Option<Answer>> = devices.iter().map(|_| None).collect();
     let queue: Arc<Queue> = Arc::new(Mutex::new(devices.iter().cloned().enumerate().collect()));
@@ -166,7 +167,7 @@ fn read_all(devices: &[Arc<dyn Device>], limit: Duration, arrays: ArrayChecks) -
         match hear.recv_timeout(next) {
             Ok(Said::Begun(at)) => drop(open.insert(at, Instant::now())),
             Ok(Said::Read(at, answer)) => {
-                // One that was given up may answer after all.
+                // Ignore a late result from a device that has timed out.
                 if open.remove(&at).is_some() {
                     left -= 1;
                     answers[at] = Some(*answer);
@@ -178,7 +179,7 @@ fn read_all(devices: &[Arc<dyn Device>], limit: Duration, arrays: ArrayChecks) -
                 for at in late {
                     open.remove(&at);
                     left -= 1;
-                    // Its thread waits with it.
+                    // Replace the thread, which is stuck on the device.
                     reader(&queue, &tell, arrays);
                 }
             }
@@ -212,14 +213,14 @@ fn scan_unless_member(device: &dyn Device, arrays: ArrayChecks) -> Answer {
     Ok(if found.as_ref().is_ok_and(is_member) { Err(LabelError::None) } else { found })
 }
 
-/// What a device has.
+/// Scans one device.
 ///
 /// # Errors
-/// Its first sectors cannot be read. What else cannot be is noted with the areas.
+/// The first sectors cannot be read. Other read errors are recorded with the affected areas.
 pub fn scan(device: &dyn Device) -> Answer {
     let mut scan = Scan::default();
     while let Some(Range { start, end }) = scan.wanted() {
-        // A device may be smaller than what its label says, or than a label.
+        // A device may be smaller than its label says, or too small for a label.
         let is_there = end <= device.size_bytes();
         let mut bytes = vec![0; if is_there { (end - start) as usize } else { 0 }];
         match device.read(start, &mut bytes) {
@@ -298,12 +299,12 @@ impl Looked {
         }
     }
 
-    /// The groups of that name; more than one where disks of two machines came together.
+    /// Returns the VGs with this name. There can be several if disks from two hosts were brought together.
     pub fn named<'l>(&'l self, name: &'l str) -> impl Iterator<Item = &'l Group> {
         self.survey.groups.iter().filter(move |found| found.group.name == name)
     }
 
-    /// The group of that UUID.
+    /// Returns the VG with this UUID.
     pub fn group(&self, uuid: Uuid) -> Option<&Group> {
         self.survey.groups.iter().find(|found| found.group.uuid == uuid)
     }
@@ -316,12 +317,12 @@ impl Looked {
         })
     }
 
-    /// The place of the device that has that PV.
+    /// Returns the index of the device that holds a PV.
     pub fn place(&self, pv: Uuid) -> Option<usize> {
         self.found.iter().position(|found| found.as_ref().is_some_and(|found| found.label.uuid == pv))
     }
 
-    /// The group that a PV is in.
+    /// Returns the VG that a PV belongs to.
     pub fn owner(&self, pv: Uuid) -> Option<&VolumeGroup> {
         let groups = self.survey.groups.iter().map(|found| &found.group);
         groups.into_iter().find(|group| group.pvs.iter().any(|other| other.uuid == pv))
@@ -362,7 +363,7 @@ mod tests {
         let disks = Disks::new(&[16, 16]);
         disks.group("vgx");
         let mut devices = disks.devices();
-        // More than are read at a time.
+        // Add more hung devices than are read concurrently.
         for _ in 0..AT_A_TIME + 3 {
             devices.insert(0, Arc::new(Hangs));
         }

@@ -12,12 +12,12 @@ use clvm_volume::mapping;
 /// Characters of a VG UUID followed by an LV UUID.
 const ID_BYTES: usize = 64;
 
-/// See the module.
+/// The set of logical volumes that are active in device-mapper.
 #[derive(Clone, Debug, Default)]
 pub struct Mapped(HashSet<Vec<u8>>);
 
 impl Mapped {
-    /// Reads the volumes of this machine.
+    /// Reads the volumes of this host from sysfs.
     pub fn read() -> Mapped {
         Mapped::read_from(Path::new("/sys/block"))
     }
@@ -43,7 +43,8 @@ impl Mapped {
         !self.is_empty() && self.0.contains(&[&group.as_bytes()[..], &lv.as_bytes()[..]].concat())
     }
 
-    /// A volume in device-mapper whose table or name would be outdated after a change. `next` is `None` if the group is removed.
+    /// Returns a volume in device-mapper whose table or name would be outdated after a change. `next` is `None` if the VG is
+    /// removed.
     pub fn outdated_by<'g>(
         &self,
         old: &'g VolumeGroup,

@@ -1,10 +1,10 @@
-//! System IDs: which machine a group belongs to.
+//! System IDs, which say which host owns a VG.
 
 use base::Root;
 
 use crate::Conf;
 
-/// This machine's name for `system_id`, as `global/system_id_source` has it.
+/// Returns this host's system ID, from the source that `global/system_id_source` selects.
 pub fn system_id(conf: &Conf, root: &Root) -> Option<String> {
     let first = |text: &str| {
         let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
@@ -21,7 +21,7 @@ pub fn system_id(conf: &Conf, root: &Root) -> Option<String> {
     Some(id).filter(|id| !id.is_empty())
 }
 
-/// Whether this machine may use groups of that one.
+/// Whether this host may use VGs with the system ID `owner`.
 pub fn is_own(conf: &Conf, root: &Root, owner: &str) -> bool {
     let own = system_id(conf, root);
     own.is_some_and(|own| own == owner || conf.list("local/extra_system_ids").iter().any(|id| id == owner))

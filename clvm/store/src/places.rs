@@ -1,7 +1,8 @@
-//! The files and kernel devices that may be PVs.
+//! Finds the files and kernel devices that may be PVs.
 //!
-//! A device that another one lies on counts as that one: a path of a multipath device, a disk of an md array, the disk below a replicated
-//! device, a file below a loop device. Its sectors look like a PV, and whoever writes there writes past the one in use.
+//! A device that underlies another is represented by the upper one. Examples are a path of a multipath device, a member of an md
+//! array, the backing disk of a replicated device, and the file behind a loop device. Such a device looks like a PV, but a write
+//! to it would bypass the device that is in use.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,14 +13,15 @@ use crate::Identity;
 use crate::conf::{Conf, ConfError};
 use crate::filter::Filter;
 
-/// Devices and files that are looked at.
+/// The maximum number of devices and files to scan.
 pub const PLACES_MAX: usize = 16384;
-/// Folders within each other.
+/// The maximum directory depth.
 const DEPTH_MAX: usize = 8;
-/// Below /dev, folders that have no disks.
+/// The directories under /dev that hold no disks.
 const OTHERS: [&str; 6] = ["/dev/fd", "/dev/pts", "/dev/shm", "/dev/mqueue", "/dev/hugepages", "/dev/char"];
 
-/// Files and devices that others of the node lie on, such as the disk of a replicated device: whatever their sectors say, they are no PVs.
+/// The files and devices that underlie other devices of the node, such as a replica's backing disk. They are never PVs, whatever
+/// they contain.
 #[derive(Clone, Debug, Default)]
 pub struct Below {
     names: Vec<String>,
@@ -27,14 +29,14 @@ pub struct Below {
 }
 
 impl Below {
-    /// Those of these names.
+    /// Creates the set from names and paths.
     pub fn new(names: Vec<String>) -> Below {
         let paths = names.iter().map(Path::new);
         let keys = paths.flat_map(|path| Identity::of(path).into_iter().chain(backing_file(path))).collect();
         Below { names, keys }
     }
 
-    /// Whether a device or file is one of them, by any of its names.
+    /// Whether a device or file is in the set, under any of its names.
     pub fn has(&self, name: &str) -> bool {
         let is_it = |key: Identity| self.keys.contains(&key);
         let path = Path::new(name);
@@ -44,22 +46,23 @@ impl Below {
     }
 }
 
-/// Something that may be a PV.
+/// A file or device that may be a PV.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// The name that users know it by.
+    /// The preferred name, which users see.
     pub path: PathBuf,
-    /// All of them.
+    /// All of its names.
     pub names: Vec<String>,
-    /// What they lead to.
+    /// The device or file that the names refer to.
     pub identity: Identity,
 }
 
-/// What the folders of `devices/scan` have, and the filters accept: devices by their numbers, then files by their names. `only` are the paths of `--devices`: others
-/// are passed over. So is what others lie on, by its sectors, by the kernel, or by what `below` says.
+/// Returns the candidates in the `devices/scan` directories that the filters accept: devices by number, then files by name. If
+/// `only` has paths from `--devices`, all others are skipped. So are devices that underlie others, according to their contents,
+/// the kernel or `below`.
 ///
 /// # Errors
-/// A filter is none.
+/// A filter is invalid.
 pub fn places(conf: &Conf, only: &[String], below: &Below) -> Result<Vec<Place>, ConfError> {
     let filters = Filter::of(conf)?;
     let preferred =
@@ -70,7 +73,7 @@ pub fn places(conf: &Conf, only: &[String], below: &Below) -> Result<Vec<Place>,
     }
     let mut places: Vec<Place> = Vec::new();
     let mut found: Vec<(Identity, Vec<String>)> = found.into_iter().collect();
-    // Files have numbers that nobody gave them.
+    // Sort files by name, because their inode numbers are arbitrary.
     found.sort_by_cached_key(|(key, names)| match key {
         Identity::Block(device) => (false, *device, None),
         Identity::File(..) => (true, 0, names.iter().min().cloned()),
@@ -99,7 +102,7 @@ pub fn places(conf: &Conf, only: &[String], below: &Below) -> Result<Vec<Place>,
     Ok(places)
 }
 
-/// Names that are preferred are patterns without a letter.
+/// Converts `preferred_names`, which are patterns without an accept or reject prefix, to filter patterns.
 fn as_patterns(names: &[String]) -> Vec<String> {
     let all = names.iter().filter(|name| !name.is_empty()).map(|name| format!("a\u{1}{name}\u{1}"));
     let mut patterns: Vec<String> = all.collect();
@@ -136,7 +139,7 @@ fn gather(dir: &Path, is_dev: bool, depth: usize, found: &mut BTreeMap<Identity,
 }
 
 fn is_link(name: &str) -> bool {
-    // A device of device-mapper is known by its link.
+    // A device-mapper device is known by its link name.
     !name.starts_with("/dev/mapper/") && fs::symlink_metadata(name).is_ok_and(|m| m.file_type().is_symlink())
 }
 
@@ -151,7 +154,7 @@ fn children(dir: &Path) -> impl Iterator<Item = String> {
     names.map(|entry| entry.file_name().to_string_lossy().into_owned())
 }
 
-/// Whether a device is not there for its own sake: others lie on it, or it has partitions, or no sectors.
+/// Whether a device must be skipped because another device is stacked on it, it has partitions, or its size is zero.
 fn lies_below(dir: &Path, conf: &Conf) -> bool {
     let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
     if read(dir.join("size")).trim() == "0" {
@@ -167,7 +170,7 @@ fn lies_below(dir: &Path, conf: &Conf) -> bool {
         || children(dir).any(|child| dir.join(child).join("partition").exists())
 }
 
-/// The file that a loop device lies on.
+/// Returns the backing file of a loop device.
 fn backing_file(path: &Path) -> Option<Identity> {
     Identity::of(Identity::of(path)?.attribute("loop/backing_file")?)
 }

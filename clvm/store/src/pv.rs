@@ -1,4 +1,4 @@
-//! Labels: devices that become PVs, have another size, or are none any more.
+//! Writes PV labels: creates, resizes and removes PVs.
 
 use std::io;
 
@@ -10,18 +10,19 @@ use clvm_metadata::{SECTOR_BYTES, Uuid};
 
 use crate::Device;
 
-/// Why a device is no PV now.
+/// Why a PV could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum PvError {
-    /// It is too small for the plan, or the plan is none.
+    /// The device is too small, or the plan is invalid.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// It did not take the writes.
+    /// A write failed.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// `pvcreate`: empty metadata areas, and then the label that names them. `bytes` is how much of the device is used, `None`: all.
+/// Implements `pvcreate`: writes empty metadata areas, and then the label that points to them. `bytes` is how much of the device
+/// to use, or `None` for all of it.
 ///
 /// # Errors
 /// See [`PvError`].
@@ -31,10 +32,10 @@ pub fn create(device: &dyn Device, uuid: Uuid, bytes: Option<u64>, plan: &Plan) 
     Ok(label)
 }
 
-/// Writes a new label with its empty areas. What was there is gone from the first write on: a device between two states is no PV.
+/// Writes a new label and its empty areas. The first write erases any old label, so an interrupted call leaves no PV.
 ///
 /// # Errors
-/// The device did not take it.
+/// A write failed.
 pub fn write(device: &dyn Device, label: &Label) -> io::Result<()> {
     device.write(0, &[0; (LABEL_SECTORS_MAX * SECTOR_BYTES) as usize])?;
     for area in &label.metadata {
@@ -44,19 +45,20 @@ pub fn write(device: &dyn Device, label: &Label) -> io::Result<()> {
     update(device, label)
 }
 
-/// Replaces the label alone.
+/// Replaces only the label.
 ///
 /// # Errors
-/// The device did not take it.
+/// The write failed.
 pub fn update(device: &dyn Device, label: &Label) -> io::Result<()> {
     device.write(label.sector * SECTOR_BYTES, &label.encode())?;
     device.flush()
 }
 
-/// `pvresize`: replaces the label by one that was [`Label::resized`]. An area that moves takes its text along; no extent may lie where it goes.
+/// Implements `pvresize`: replaces the label with one from [`Label::resized`]. A metadata area that moves takes its text along.
+/// Its new location must not hold any extents.
 ///
 /// # Errors
-/// The device did not take it, or the area that would move has the PV's only text.
+/// A write failed, or the area that would move holds the PV's only text.
 pub fn resize(device: &dyn Device, found: &FoundPv, label: &Label) -> io::Result<()> {
     let old = found.areas.iter().find(|old| !label.metadata.contains(&old.area));
     let new = label.metadata.iter().find(|new| !found.label.metadata.contains(new));
@@ -74,7 +76,7 @@ pub fn resize(device: &dyn Device, found: &FoundPv, label: &Label) -> io::Result
         let is_ignored = old.header.as_ref().is_ok_and(|header| header.is_ignored);
         device.write(new.offset, &AreaHeader { is_ignored, ..AreaHeader::default() }.encode(new))?;
         device.flush()?;
-        // Before the label names it: lvm2 cannot fill a second area that is empty.
+        // Fill the area before the label points to it, because lvm2 cannot fill an empty second area.
         if let Some(Ok(copy)) = &old.committed {
             let target = Target { device: 0, area: *new, kept: None };
             let mut commit = Commit::new(&copy.text, vec![target]).map_err(io::Error::other)?;
@@ -87,10 +89,10 @@ pub fn resize(device: &dyn Device, found: &FoundPv, label: &Label) -> io::Result
     update(device, label)
 }
 
-/// `pvremove`: sectors that look like a label are empty.
+/// Implements `pvremove`: zeroes every sector that looks like a label.
 ///
 /// # Errors
-/// The device did not take it.
+/// The I/O failed.
 pub fn remove(device: &dyn Device) -> io::Result<()> {
     let mut start = vec![0; (LABEL_SECTORS_MAX * SECTOR_BYTES) as usize];
     device.read(0, &mut start)?;

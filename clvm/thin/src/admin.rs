@@ -1,4 +1,4 @@
-//! What is asked of a pool by a thread that may wait: to open it, messages, commits.
+//! The blocking operations on a pool: opening it, sending messages and committing.
 
 use std::sync::{Arc, Weak};
 
@@ -12,69 +12,69 @@ use crate::mapping::{Details, Refused, next_volume};
 use crate::pool::{Options, Pool, metadata_blocks};
 use crate::state::{Cause, Commit, Now, Starved, State, Wait};
 
-/// Blocks that metadata need at least.
+/// The minimum number of metadata blocks.
 const BLOCKS_MIN: u64 = 64;
 
-/// Which of a pool's devices.
+/// One of a pool's two devices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// That with the metadata.
+    /// The metadata device.
     Metadata,
-    /// That with the data.
+    /// The data device.
     Data,
 }
 
-/// What a pool wants done by a thread that may wait.
+/// A blocking operation that a pool asks its caller to perform.
 #[derive(Clone, Copy, Debug)]
 pub enum Ask<'a> {
-    /// So many bytes of the metadata from there on.
+    /// Read from the metadata device at this offset, with this length.
     Read(u64, usize),
-    /// These bytes of the metadata there.
+    /// Write these bytes to the metadata device at this offset.
     Write(u64, &'a [u8]),
-    /// What was written to that device is on the medium afterwards.
+    /// Flush this device to stable storage.
     Flush(Part),
-    /// So many bytes of the data from there on are not needed any more.
+    /// Discard this offset and length on the data device.
     Discard(u64, u64),
-    /// Another thread is at work: come back in a moment.
+    /// Sleep briefly, because another thread is working on the pool.
     Pause,
 }
 
-/// Does it, and waits for it. Only the answer to a read has bytes.
+/// Performs an operation and waits for it. Only a read returns data.
 pub type Io<'a> = dyn FnMut(Ask<'_>) -> Result<Buf, IoError> + 'a;
 
-/// What a pool is told.
+/// A message to a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Make a volume without blocks.
+    /// Create an empty thin volume.
     CreateThin(u32),
-    /// Make one that is what another one is now.
+    /// Create a snapshot of a thin volume.
     CreateSnap {
-        /// Its number.
+        /// The device ID of the snapshot.
         volume: u32,
-        /// The other one's. Nothing may be under way there.
+        /// The device ID of the origin, which must have no requests in flight.
         origin: u32,
     },
-    /// Take a volume away.
+    /// Delete a thin volume.
     Delete(u32),
-    /// Raise the transaction id.
+    /// Advance the transaction ID.
     SetTransactionId {
-        /// What it should be so far.
+        /// The expected current ID.
         old: u64,
-        /// What it is to be.
+        /// The new ID.
         new: u64,
     },
 }
 
-/// Why a message was not done.
+/// Why a message failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// It is not possible.
+    /// The message is not valid for this pool.
     #[error("{0}")]
     Refused(#[from] Refused),
-    /// Somebody writes to the origin.
+    /// The origin has requests in flight.
     #[error("volume {0} has requests under way: a snapshot needs it frozen")]
     Busy(u32),
-    /// The metadata do not change.
+    /// The metadata is read-only.
     #[error("{0}")]
     ReadOnly(Cause),
     /// A device failed.
@@ -87,7 +87,7 @@ fn read(io: &mut Io<'_>, at: u64) -> Result<Arc<Bytes>, IoError> {
     Ok(Arc::new(*bytes))
 }
 
-/// Reads what is there. What it lacks is read one after the other.
+/// Loads an existing pool's metadata, reading the blocks that it needs one at a time.
 fn load(top: &Superblock, io: &mut Io<'_>) -> Result<Blocks, Unusable> {
     let total = top.metadata.blocks;
     let mut blocks = Blocks::new(top.clone(), vec![1; total as usize], Vec::new());
@@ -109,10 +109,10 @@ fn load(top: &Superblock, io: &mut Io<'_>) -> Result<Blocks, Unusable> {
     }
 }
 impl Pool {
-    /// Opens the pool on these devices, or makes one where the metadata begin with a block of zeroes.
+    /// Opens the pool on these devices, or creates one if the metadata starts with a block of zeroes.
     ///
     /// # Errors
-    /// They are something else, or cannot be read.
+    /// The devices hold no valid pool, or cannot be read.
     pub fn open(
         metadata: Arc<dyn BlockDevice>,
         data: Arc<dyn BlockDevice>,
@@ -156,17 +156,17 @@ impl Pool {
         Ok(pool)
     }
 
-    /// Takes the sizes that the devices have now.
+    /// Grows the pool to the current sizes of its devices.
     ///
     /// # Errors
-    /// A device failed, or the metadata do not change.
+    /// A device failed, or the metadata is read-only.
     pub fn grow(&self, io: &mut Io<'_>) -> Result<(), Failure> {
         self.until_done(io, Pool::take_sizes)?;
         self.call_all();
         Ok(())
     }
 
-    /// Does a step, however often it has to begin again.
+    /// Runs a step, retrying as often as it has to wait or load blocks.
     pub(crate) fn until_done<T>(
         &self,
         io: &mut Io<'_>,
@@ -192,16 +192,16 @@ impl Pool {
         }
     }
 
-    /// Brings everything that was written so far to the medium.
+    /// Puts everything written so far on stable storage.
     ///
     /// # Errors
-    /// A device failed, or the metadata do not change any more.
+    /// A device failed, or the metadata has become read-only.
     pub fn commit(&self, io: &mut Io<'_>) -> Result<(), Failure> {
         let Some(commit) = self.until_done(io, |pool| pool.write().begin_commit())? else { return Ok(()) };
         let result = self.carry_out(&commit, io);
         if result.is_err() {
             let first = self.read().blocks.doubtful_first();
-            // Where that fails, too, the next one to open it finds the last commit.
+            // If this fails too, the next open finds the last commit.
             drop(io(Ask::Write(0, &first[..])).and_then(|_| io(Ask::Flush(Part::Metadata))));
         }
         self.write().end_commit(result);
@@ -221,20 +221,20 @@ impl Pool {
             io(Ask::Pause)?;
         }
         for (at, len) in self.discards(commit) {
-            // What the device cannot discard stays as it is.
+            // A failed discard is harmless, and leaves the data as it is.
             drop(io(Ask::Discard(at, len)));
         }
         Ok(())
     }
 
-    /// Does what a message says, and brings it to the medium.
+    /// Executes a message, and commits the result.
     ///
     /// # Errors
-    /// See [`Failure`]. Then nothing was changed.
+    /// See [`Failure`]. Nothing was changed.
     pub fn tell(&self, message: Message, io: &mut Io<'_>) -> Result<(), Failure> {
-        // What a message begins with is on the medium: it can be told again after a crash.
+        // Commit the state that the message starts from, so that it can be replayed after a crash.
         self.commit(io)?;
-        // To delete a volume takes all that leads to its blocks.
+        // Deleting a volume needs its whole mapping tree in memory.
         self.write().blocks.is_gathering = true;
         let done = self.until_done(io, |pool| {
             let mut state = pool.write();
@@ -256,7 +256,7 @@ impl Pool {
         self.commit(io)
     }
 
-    /// The volumes that the pool has.
+    /// Lists the pool's thin volumes.
     ///
     /// # Errors
     /// The metadata cannot be read.
@@ -275,7 +275,8 @@ impl Pool {
         }
     }
 
-    /// Looks at the clock: writes that wait for space for too long fail, until there is some. Once a second is enough.
+    /// Advances the out-of-space timer. Once writes have waited too long for space, they fail until space is available. One call
+    /// per second is enough.
     pub fn tick(&self, now: Mono) {
         let mut state = self.write();
         state.starved = match state.starved {

@@ -1,8 +1,9 @@
-//! Blocks of the metadata: those that were read, those that a transaction made, and how often each is used.
+//! The metadata block manager: the cache of blocks that were read, the blocks that the current transaction created, and all
+//! reference counts.
 //!
-//! Nothing that the last commit uses is written to before the next one is on the medium. A [`Change`] is one step of a transaction: it sees the
-//! blocks through its own, and is taken over as a whole or not at all. Where a block is missing in memory it stops and names it; whoever asked
-//! reads it and begins again.
+//! No block that the last commit uses is overwritten before the next commit is on stable storage. A [`Change`] is one step of a
+//! transaction. It overlays its own blocks on the shared ones, and is applied completely or not at all. If a block is not in
+//! memory, the step stops and names it. The caller then reads the block and retries.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -10,19 +11,19 @@ use std::sync::Arc;
 use crate::data::Entry;
 use crate::layout::{Bytes, Damage, Kind, Superblock};
 
-/// Blocks that are kept in memory, where nothing needs more.
+/// The number of cached blocks, unless an operation needs more.
 const CACHED_MAX: usize = 16 << 10;
-/// Blocks that are kept for commits: at least, and at most.
+/// The minimum and maximum number of blocks reserved for commits.
 const RESERVE: (u64, u64) = (16, 4096);
 
-/// Why a step cannot be made.
+/// Why a step cannot complete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Stop {
     /// These blocks are not in memory.
     Missing(Vec<(u64, Kind)>),
-    /// No block of the metadata is free.
+    /// No metadata block is free.
     Full,
-    /// What is there contradicts itself.
+    /// The metadata is corrupt.
     Damaged(Damage),
 }
 
@@ -32,7 +33,7 @@ pub(crate) fn damaged<T>(block: u64, what: &'static str) -> Step<T> {
     Err(Stop::Damaged(Damage { block, what }))
 }
 
-/// Who has blocks.
+/// A source of metadata blocks.
 pub(crate) trait View {
     fn block(&self, at: u64, kind: Kind) -> Step<&Bytes>;
 }
@@ -43,27 +44,27 @@ struct Block {
     bytes: Arc<Bytes>,
 }
 
-/// All of the metadata, as of now.
+/// The current in-memory state of the metadata.
 #[derive(Debug)]
 pub(crate) struct Blocks {
     pub top: Superblock,
-    /// The first block as it is on the medium.
+    /// The superblock as it is on stable storage.
     saved: Superblock,
-    /// By their numbers; it has room for all, and most are not there.
+    /// The cache, indexed by block number. It has a slot for every block, and most slots are empty.
     cached: Vec<Option<Block>>,
-    /// How many are.
+    /// The number of cached blocks.
     cached_count: usize,
-    /// A step needs many of them at once.
+    /// Suspends eviction, because a step needs many blocks at once.
     pub is_gathering: bool,
-    /// Made since the last commit.
+    /// The blocks created since the last commit.
     fresh: BTreeSet<u64>,
-    /// How often each block is used.
+    /// The reference count of each block.
     counts: Vec<u32>,
-    /// What the last commit says of those where that changed.
+    /// The counts as of the last commit, for the blocks whose count has changed.
     before: BTreeMap<u64, u32>,
-    /// Blocks that are used neither now nor by the last commit.
+    /// The number of blocks that are used neither now nor by the last commit.
     free: u64,
-    /// Where the bitmaps of the metadata's own blocks are.
+    /// The index entries of the metadata space map's bitmaps.
     pub bitmaps: Vec<Entry>,
     /// No block before this one is free.
     cursor: u64,
@@ -99,13 +100,13 @@ impl Blocks {
         }
     }
 
-    /// How often each block is used, once that is known.
+    /// Sets the reference counts, once they have been loaded.
     pub fn count(&mut self, counts: Vec<u32>, bitmaps: Vec<Entry>) {
         self.free = counts.iter().filter(|count| **count == 0).count() as u64;
         (self.counts, self.bitmaps) = (counts, bitmaps);
     }
 
-    /// Takes a block that was read.
+    /// Validates a block that was read, and adds it to the cache.
     pub fn load(&mut self, at: u64, kind: Kind, bytes: Arc<Bytes>) -> Result<(), Damage> {
         kind.check(at, &bytes)?;
         if let Some(place @ None) = self.cached.get_mut(at as usize) {
@@ -122,12 +123,12 @@ impl Blocks {
         self.counts.len() as u64
     }
 
-    /// Blocks that are in use.
+    /// Returns the number of blocks in use.
     pub fn used(&self) -> u64 {
         self.total() - self.free - self.soon_free()
     }
 
-    /// Blocks that the next commit makes free.
+    /// Returns the number of blocks that the next commit will free.
     pub fn soon_free(&self) -> u64 {
         self.before.iter().filter(|(at, before)| **before > 0 && self.counts[**at as usize] == 0).count()
             as u64
@@ -138,16 +139,16 @@ impl Blocks {
         !self.before.is_empty() || !self.fresh.is_empty() || self.top != self.saved
     }
 
-    /// What a commit itself may need: as much as the kernel keeps, and counts as used.
+    /// Returns the number of blocks reserved for commits. The kernel reserves as many, and counts them as used.
     pub fn reserve(&self) -> u64 {
         (self.total() / 10).clamp(RESERVE.0, RESERVE.1)
     }
 
-    /// The device has grown.
+    /// Extends the metadata to `blocks` blocks after its device has grown.
     pub fn grow(&mut self, blocks: u64) {
         let more = blocks.saturating_sub(self.total());
         for at in self.total()..self.total() + more {
-            // So that the bitmaps that say so are written.
+            // Mark the new blocks as changed, so that their bitmaps are written.
             self.before.insert(at, 0);
         }
         self.counts.resize((self.total() + more) as usize, 0);
@@ -169,7 +170,7 @@ impl Blocks {
         }
     }
 
-    /// Blocks that have to be on the medium before the first one is written.
+    /// Returns the blocks that must be on stable storage before the superblock is written.
     pub fn unwritten(&self) -> Vec<(u64, Arc<Bytes>)> {
         let used = self.fresh.iter().filter(|at| self.counts[**at as usize] > 0);
         let block = |at: &u64| {
@@ -181,12 +182,12 @@ impl Blocks {
         used.filter_map(block).collect()
     }
 
-    /// The first block as it is on the medium, with the word that all of it needs a check.
+    /// Returns the last committed superblock with the `needs_check` flag set.
     pub fn doubtful_first(&self) -> Box<Bytes> {
         Superblock { needs_check: true, ..self.saved.clone() }.encode()
     }
 
-    /// What was unwritten is on the medium, and the first block says so.
+    /// Records that the new blocks and the superblock are on stable storage.
     pub fn committed(&mut self) {
         let is_free =
             |(at, before): (&u64, &u32)| (*before > 0 && self.counts[*at as usize] == 0).then_some(*at);
@@ -198,7 +199,7 @@ impl Blocks {
         self.tidy();
     }
 
-    /// Forgets blocks that can be read again.
+    /// Evicts blocks that can be read again.
     fn tidy(&mut self) {
         if self.cached_count <= CACHED_MAX || self.is_gathering {
             return;
@@ -215,19 +216,19 @@ impl Blocks {
     }
 }
 
-/// See the module.
+/// One atomic step of a transaction.
 pub(crate) struct Change<'a> {
     base: &'a mut Blocks,
     pub top: Superblock,
-    /// New places of the bitmaps.
+    /// The new locations of the bitmaps.
     pub bitmaps: Option<Vec<Entry>>,
     made: HashMap<u64, Block>,
     counts: BTreeMap<u64, u32>,
-    /// Data blocks that nobody uses any more.
+    /// The data blocks that are no longer referenced.
     pub freed: Vec<u64>,
     free: u64,
     cursor: u64,
-    /// It may take what was kept for it.
+    /// This step is part of a commit, and may use the reserve.
     pub is_commit: bool,
 }
 
@@ -242,7 +243,7 @@ impl View for Change<'_> {
 }
 
 impl Change<'_> {
-    /// Takes it over: the data blocks that nobody uses any more.
+    /// Applies the step. Returns the data blocks that are no longer referenced.
     pub fn finish(self) -> Vec<u64> {
         let Change { base, top, bitmaps, made, counts, freed, free, cursor, .. } = self;
         for (at, count) in counts {
@@ -263,7 +264,7 @@ impl Change<'_> {
         freed
     }
 
-    /// How often a block is used.
+    /// Returns a block's reference count.
     pub fn count(&self, at: u64) -> Step<u32> {
         match self.counts.get(&at).or_else(|| self.base.counts.get(at as usize)) {
             Some(count) => Ok(*count),
@@ -271,7 +272,7 @@ impl Change<'_> {
         }
     }
 
-    /// What the last commit says.
+    /// Returns a block's reference count as of the last commit.
     fn count_before(&self, at: u64) -> u32 {
         let now = self.base.counts.get(at as usize).copied().unwrap_or(0);
         self.base.before.get(&at).copied().unwrap_or(now)
@@ -290,7 +291,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// One more uses it.
+    /// Increments a block's reference count.
     pub fn add(&mut self, at: u64) -> Step<()> {
         match self.count(at)? {
             0 => damaged(at, "it is used, and counts as free"),
@@ -298,7 +299,7 @@ impl Change<'_> {
         }
     }
 
-    /// One less uses it; how many are left.
+    /// Decrements a block's reference count, and returns the new count.
     pub fn release(&mut self, at: u64) -> Step<u32> {
         match self.count(at)? {
             0 => damaged(at, "it is used, and counts as free"),
@@ -306,7 +307,7 @@ impl Change<'_> {
         }
     }
 
-    /// A new block with these bytes.
+    /// Allocates a block with these contents.
     pub fn make(&mut self, kind: Kind, bytes: Arc<Bytes>) -> Step<u64> {
         let total = self.base.total();
         if self.free == 0 || (!self.is_commit && self.free <= self.base.reserve()) {
@@ -323,13 +324,13 @@ impl Change<'_> {
         Err(Stop::Full)
     }
 
-    /// Whether this transaction made the block, and nobody else uses it: then it may be changed where it is.
+    /// Whether this transaction created the block and it is not shared, so that it may be modified in place.
     pub fn is_own(&self, at: u64) -> Step<bool> {
         let is_fresh = self.made.contains_key(&at) || self.base.fresh.contains(&at);
         Ok(is_fresh && self.count(at)? == 1)
     }
 
-    /// The bytes of an own block, to be changed.
+    /// Returns such a block's contents for modification in place.
     pub fn edit(&mut self, at: u64, kind: Kind) -> Step<&mut Bytes> {
         if !self.made.contains_key(&at) {
             let bytes = Arc::new(*self.base.block(at, kind)?);
@@ -341,7 +342,7 @@ impl Change<'_> {
         }
     }
 
-    /// Blocks whose count is not what the last commit says, with what that was.
+    /// Returns the blocks whose count has changed since the last commit, with their old counts.
     pub fn changed_counts(&self) -> BTreeMap<u64, u32> {
         let here = self.counts.keys().map(|at| (*at, self.count_before(*at)));
         self.base.before.iter().map(|(at, before)| (*at, *before)).chain(here).collect()
@@ -351,12 +352,12 @@ impl Change<'_> {
         self.base.total()
     }
 
-    /// The first block is never free.
+    /// Marks block 0, the superblock, as used.
     pub fn own_first(&mut self) -> Step<()> {
         self.set_count(0, 1)
     }
 
-    /// Where the bitmaps are now.
+    /// Returns the current locations of the bitmaps.
     pub fn old_bitmaps(&self) -> Vec<Entry> {
         self.base.bitmaps.clone()
     }

@@ -1,10 +1,11 @@
-//! What a text says of a volume group, as types.
+//! The types that represent a volume group's metadata.
 //!
-//! Everything that lvm2 2.03 writes of linear, striped, mirrored, raid1 to raid10, snapshot and thin volumes has a field here. What it
-//! writes of others, and what later versions may add, is [`Unknown`]: it stays at its place and is written back as it was.
+//! Everything that lvm2 2.03 writes for linear, striped, mirrored, raid1 to raid10, snapshot and thin volumes has a field here.
+//! Entries for other types, and any that later versions add, are kept as [`Unknown`]: they are written back unchanged in their
+//! original position.
 //!
-//! LVs name each other, and PVs are named by their place in the list, as in the text. [`VolumeGroup::parse`] gives only groups of which
-//! each name leads somewhere, no extent belongs to two segments, and no LV lies on itself: see [`Invalid`].
+//! As in the text, LVs refer to each other by name and to PVs by index. [`VolumeGroup::parse`] returns only VGs in which every
+//! reference resolves, no extent belongs to two segments, and no LV is stacked on itself: see [`Invalid`].
 
 mod check;
 mod flags;

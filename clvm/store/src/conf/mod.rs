@@ -1,7 +1,7 @@
-//! lvm.conf: what it says, and what counts where it says nothing.
+//! Reads lvm.conf, and supplies the defaults of settings that it omits.
 //!
-//! Every setting that lvm2 knows can be parsed. `support` says which are implemented, which are harmless to ignore, and which make
-//! the commands that they would affect fail.
+//! Every setting that lvm2 knows can be parsed. `support` says which are implemented, which are harmless to ignore, and which
+//! make the commands that they would affect fail.
 
 mod settings;
 mod support;
@@ -15,60 +15,60 @@ use clvm_metadata::text::{COMMENT, Entry, Item, Section, TextError, Value};
 use settings::SECTIONS;
 use support::{Support, support};
 
-/// Where lvm.conf is, below the root.
+/// The directory of lvm.conf, relative to the root.
 pub const SYSTEM_DIR: &str = "/etc/lvm";
-/// Bytes of a file of settings.
+/// The maximum size of a configuration file.
 const BYTES_MAX: u64 = 4 << 20;
 
 /// Why settings cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfError {
-    /// The file system refused.
+    /// The file cannot be read.
     #[error("{}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: io::Error,
     },
-    /// It is no text of that format.
+    /// The syntax is invalid.
     #[error("{place}: {error}")]
     Text {
         /// The file, or `--config`.
         place: String,
-        /// What is wrong.
+        /// The syntax error.
         error: TextError,
     },
-    /// It says something that cannot be.
+    /// A setting has an invalid value.
     #[error("{name} cannot be {found}; {right}")]
     Value {
-        /// Which setting.
+        /// The setting's name.
         name: String,
-        /// What it says.
+        /// The value.
         found: String,
-        /// What would be right.
+        /// What was expected.
         right: String,
     },
 }
 
-/// See the module.
+/// The settings from lvm.conf, its companion files and `--config`.
 #[derive(Clone, Debug, Default)]
 pub struct Conf {
-    /// `section/name`; the last one of a name counts.
+    /// The settings, by `section/name`. A later setting overrides an earlier one.
     values: Vec<(String, Item<'static>)>,
-    /// Sections in the order in which they were found, also those without a setting.
+    /// The sections in the order in which they were found, including empty ones.
     sections: Vec<String>,
-    /// Of `LVM_SYSTEM_DIR`, or the usual one.
+    /// The configuration directory: `LVM_SYSTEM_DIR`, or the default.
     dir: PathBuf,
     root: Root,
 }
 
 impl Conf {
-    /// Reads the files of `dir` (`None`: `/etc/lvm`) below `root`, and then `over`: the texts of `--config`. Where there is no file,
-    /// the defaults count.
+    /// Reads the files in `dir` (by default `/etc/lvm`) under `root`, and then applies `over`, the arguments of `--config`.
+    /// Missing files leave the defaults in effect.
     ///
     /// # Errors
-    /// One of them cannot be read.
+    /// A file or argument cannot be read or parsed.
     pub fn read(root: &Root, dir: Option<&Path>, over: &[&str]) -> Result<Conf, ConfError> {
         let dir = below(root, dir.unwrap_or(Path::new(SYSTEM_DIR)));
         let mut conf = Conf { dir, root: root.clone(), ..Conf::default() };
@@ -96,10 +96,10 @@ impl Conf {
         self.add(&path.to_string_lossy(), &String::from_utf8_lossy(&text))
     }
 
-    /// Takes the settings of a text; they count before those that were there.
+    /// Adds the settings in a text, overriding the existing ones.
     ///
     /// # Errors
-    /// It is no text of that format.
+    /// The syntax is invalid.
     pub fn add(&mut self, place: &str, text: &str) -> Result<(), ConfError> {
         let section =
             Section::parse(text).map_err(|error| ConfError::Text { place: place.to_owned(), error })?;
@@ -135,28 +135,28 @@ impl Conf {
         }
     }
 
-    /// Where these files are.
+    /// Returns the configuration directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// What was set, by its whole name.
+    /// Returns the explicit settings, by full name.
     pub fn set(&self) -> &[(String, Item<'static>)] {
         &self.values
     }
 
-    /// Sections of the files, in their order.
+    /// Returns the sections of the files, in order.
     pub fn sections(&self) -> &[String] {
         &self.sections
     }
 
-    /// What a setting is: as it was set, or by default.
+    /// Returns a setting's explicit value, or else its default.
     pub fn get(&self, name: &str) -> Option<Item<'static>> {
         let set = self.values.iter().find(|(other, _)| other == name).map(|(_, item)| item.clone());
         set.or_else(|| default(name))
     }
 
-    /// All of its values.
+    /// Returns all values of a setting.
     pub fn list(&self, name: &str) -> Vec<String> {
         match self.get(name) {
             Some(Item::List { values, .. }) => values.iter().map(shown).collect(),
@@ -165,15 +165,15 @@ impl Conf {
         }
     }
 
-    /// Its value as text; empty where there is none.
+    /// Returns a setting as text, or an empty string if it has no value.
     pub fn text(&self, name: &str) -> String {
         self.list(name).into_iter().next().unwrap_or_default()
     }
 
-    /// Its value as a number.
+    /// Returns a setting as a number.
     ///
     /// # Errors
-    /// It is none.
+    /// The value is not an integer.
     pub fn number(&self, name: &str) -> Result<i64, ConfError> {
         let text = self.text(name);
         text.parse().map_err(|_| ConfError::Value {
@@ -183,12 +183,12 @@ impl Conf {
         })
     }
 
-    /// Whether it is on: anything but 0, `n`, `no`, `off` and `false`.
+    /// Whether a setting is enabled, which is any value except 0, `n`, `no`, `off` and `false`.
     pub fn is_on(&self, name: &str) -> bool {
         !["", "0", "n", "no", "off", "false"].contains(&self.text(name).as_str())
     }
 
-    /// A folder of the machine's that a setting names, below the root. Those of `/etc/lvm` follow `LVM_SYSTEM_DIR`.
+    /// Returns the path that a setting names, under the root. Default paths in `/etc/lvm` follow `LVM_SYSTEM_DIR`.
     pub fn path(&self, name: &str) -> PathBuf {
         let text = self.text(name);
         let is_set = self.values.iter().any(|(other, _)| other == name);
@@ -198,7 +198,7 @@ impl Conf {
         }
     }
 
-    /// Settings that were made, are known, and change nothing here.
+    /// Returns the known settings that were changed but have no effect in Plinth.
     pub fn idle(&self) -> Vec<&str> {
         let changed = self.changed().filter(|name| matches!(support(name), Some(Support::Harmless(_))));
         changed.collect()
@@ -218,25 +218,25 @@ impl Conf {
         self.values.iter().map(|(name, _)| name.as_str()).filter(move |name| !is_default(name))
     }
 
-    /// Settings that nobody knows.
+    /// Returns the settings that lvm2 does not know.
     pub fn unknown(&self) -> Vec<&str> {
         self.values.iter().map(|(name, _)| name.as_str()).filter(|name| !is_known(name)).collect()
     }
 }
 
-/// Every setting with its default, which is empty where there is none, by section.
+/// Returns every setting with its default, by section. The default is empty if there is none.
 pub fn all() -> impl Iterator<Item = (&'static str, &'static [(&'static str, &'static str)])> {
     SECTIONS.iter().copied()
 }
 
-/// Whether lvm2 has such a setting. The names of tags, and what is below them, are anybody's.
+/// Whether lvm2 has this setting. Tag names, and everything below them, are free-form.
 pub fn is_known(name: &str) -> bool {
     let Some((section, key)) = name.split_once('/') else { return false };
     let is_free = section == "tags" || key.starts_with("cache_settings/");
     is_free || SECTIONS.iter().any(|(s, keys)| *s == section && keys.iter().any(|(k, _)| *k == key))
 }
 
-/// What counts where nothing was set.
+/// Returns a setting's default.
 pub fn default(name: &str) -> Option<Item<'static>> {
     let (section, key) = name.split_once('/')?;
     let (_, keys) = SECTIONS.iter().find(|(name, _)| *name == section)?;
@@ -246,7 +246,7 @@ pub fn default(name: &str) -> Option<Item<'static>> {
     parsed.entries.into_iter().next().map(|entry| entry.item)
 }
 
-/// A value without quotes.
+/// Formats a value without quotes.
 pub fn shown(value: &Value<'_>) -> String {
     match value {
         Value::Int(number) => number.to_string(),
@@ -254,7 +254,7 @@ pub fn shown(value: &Value<'_>) -> String {
     }
 }
 
-/// `path` below the root, if it is not there already.
+/// Returns `path` under the root, unless it is already there.
 fn below(root: &Root, path: &Path) -> PathBuf {
     if path.starts_with(root.dir()) { path.to_owned() } else { root.join(path) }
 }

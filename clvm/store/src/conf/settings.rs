@@ -1,9 +1,9 @@
-//! The settings of lvm.conf that lvm2 knows, with what counts where nobody says something else.
+//! The lvm.conf settings that lvm2 knows, with their defaults.
 
-/// A section, and its settings with their defaults as they would be written; none has an empty one.
+/// Sections, each with its settings and their defaults in lvm.conf syntax. An empty string means no default.
 pub(super) type Sections = &'static [(&'static str, &'static [(&'static str, &'static str)])];
 
-/// In the order of lvm2.
+/// All settings, in lvm2's order.
 #[rustfmt::skip]
 pub(super) const SECTIONS: Sections = &[
     ("config", &[

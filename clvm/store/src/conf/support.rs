@@ -36,7 +36,7 @@ const READ_BY_PATTERN: &str = "
         segs_sort segs_cols segs_cols_verbose pvsegs_sort pvsegs_cols pvsegs_cols_verbose
     tags: <tag>/host_list";
 
-/// Settings that are ignored, after the reason why that is safe.
+/// The settings that are ignored. Each list is preceded by the reason why that is safe.
 const HARMLESS: &[(&str, &str)] = &[
     (
         "it only tunes how lvm2 finds or caches devices; every command reads the devices that scan and the filters admit",

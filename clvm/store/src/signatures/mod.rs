@@ -1,6 +1,6 @@
 //! Signatures of file systems, swap space, partition tables and members of arrays and pools, with the names that libblkid uses.
 //!
-//! A device with a signature may hold somebody's data, so commands ask before they take it, and then wipe the signature.
+//! A device with a signature may hold data, so commands ask for confirmation before they use it, and then wipe the signature.
 
 mod table;
 
@@ -24,9 +24,9 @@ const ZFS_FIRST_PAIR: &[u8] = b"\0\0\0\x07version";
 /// A signature that was found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Signature {
-    /// `ext4`
+    /// The name of the format, such as `ext4`.
     pub name: &'static str,
-    /// Where its magic bytes are.
+    /// The offset of the magic bytes.
     pub offset: u64,
     /// The bytes that wiping clears.
     ranges: Vec<Range<u64>>,
@@ -97,7 +97,7 @@ impl<'d> Reader<'d> {
                     ranges.push(offset..offset + 8);
                 }
             }
-            // Most devices are not ZFS: spare them the other three rings.
+            // Most devices are not ZFS, so skip the other three rings.
             if ranges.is_empty() {
                 return Ok(None);
             }
@@ -106,10 +106,10 @@ impl<'d> Reader<'d> {
     }
 }
 
-/// All signatures of a device, ordered by offset.
+/// Returns all signatures on a device, ordered by offset.
 ///
 /// # Errors
-/// It cannot be read.
+/// The device cannot be read.
 pub fn find(device: &dyn Device) -> io::Result<Vec<Signature>> {
     let mut reader = Reader::new(device, WINDOW_BYTES);
     let mut found: Vec<Signature> = reader.find_zfs()?.into_iter().collect();
@@ -125,7 +125,7 @@ pub fn find(device: &dyn Device) -> io::Result<Vec<Signature>> {
     Ok(found)
 }
 
-/// Which members of arrays a scan recognizes.
+/// The kinds of array members that a scan recognizes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ArrayChecks {
     /// md superblocks at the start of a device (1.1 and 1.2).
@@ -136,10 +136,10 @@ pub struct ArrayChecks {
     pub firmware: bool,
 }
 
-/// The signature's name if a device that starts with `label` is only a member of an array that holds the PV.
+/// Returns the signature's name if a device that starts with `label` is only a member of an array that holds the PV.
 ///
 /// # Errors
-/// It cannot be read.
+/// The device cannot be read.
 pub fn array_member(
     device: &dyn Device,
     label: &Label,
@@ -154,7 +154,7 @@ pub fn array_member(
             MD_MEMBER => checks.md_end,
             _ => checks.firmware,
         };
-        // A superblock within the PV is the content of its last volume.
+        // A superblock within the PV's size is only the contents of its last volume.
         let is_within =
             |offset: u64| !is_at_start && offset < label.device_bytes && label.device_bytes <= size;
         if is_checked && !magic.position.offset(size).is_none_or(is_within) && reader.find(magic)?.is_some() {
@@ -170,7 +170,7 @@ pub fn array_member(
 /// A read or write failed.
 pub fn wipe(device: &dyn Device, signatures: &[Signature]) -> io::Result<()> {
     for range in signatures.iter().flat_map(|signature| &signature.ranges) {
-        // Devices take whole sectors.
+        // Devices accept only whole sectors.
         let start = range.start - range.start % 512;
         let mut sectors = vec![0; (range.end.next_multiple_of(512) - start) as usize];
         device.read(start, &mut sectors)?;
