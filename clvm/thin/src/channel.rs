@@ -1,4 +1,4 @@
-//! One thread's way to a thin volume.
+//! One thread's channel to a thin volume.
 //!
 //! ```text
 //!   request ─▶ its blocks are mapped, and lie together? ── yes ─────────────────────────────────▶ data device
@@ -6,8 +6,8 @@
 //!                                        └── not, or shared ─▶ a free block is filled ─▶ mapped ─▶ done
 //! ```
 //!
-//! What the metadata say is asked in steps that never wait. A step that cannot be made yet is a [`Job`] that is tried again: once blocks of the
-//! metadata were read, another thread is done, or there is space.
+//! The metadata is accessed in steps that never block. A step that cannot run yet is queued as a [`Job`]. It is retried once
+//! metadata blocks have been read, another thread has finished, or space is available.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -22,12 +22,13 @@ use crate::layout::{BLOCK_BYTES, Kind};
 use crate::pool::{Flights, Pool};
 use crate::state::{Place, Wait};
 
-/// Frames of requests that go on as they are have the offset that these came with; what is below the smallest block says more.
+/// The completion token of a fast-path request holds its original offset. The bits below the smallest block size hold these
+/// flags.
 pub(crate) const WHOLE: u64 = 2;
 pub(crate) const PHASE: u64 = 1;
 pub(crate) const LOW_BITS: u32 = 9;
 
-/// See the module.
+/// The state of one thread's channel to a thin volume.
 pub(crate) struct Inner {
     me: Weak<Inner>,
     pub pool: Arc<Pool>,
@@ -41,25 +42,25 @@ pub(crate) struct Inner {
     pub splits: RefCell<Slab<Split>>,
     pub asked: RefCell<Slab<Asked>>,
     pub jobs: RefCell<VecDeque<Job>>,
-    /// Those that go on in the thread's next turn.
+    /// Jobs that continue in the thread's next loop iteration.
     pub rested: RefCell<Vec<Job>>,
     pub committer: Committer,
-    /// Blocks of the metadata that are read.
+    /// The number of metadata block reads in flight.
     pub reading: Cell<usize>,
     pub unread: Cell<Option<IoError>>,
     pub is_listening: Cell<bool>,
 }
 
-/// A user's request, of which parts are under way.
+/// A user's request with parts in flight.
 pub(crate) struct Split {
     pub request: Request,
     open: usize,
     result: Result<(), IoError>,
-    /// It ends with a commit.
+    /// The request has FUA, so it ends with a commit.
     is_forced: bool,
 }
 
-/// Bytes of a request that lie in one block.
+/// The part of a request that falls within one block.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Part {
     pub split: usize,
@@ -67,17 +68,17 @@ pub(crate) struct Part {
     pub len: u64,
 }
 
-/// A block that gets a new place.
+/// The filling of a newly allocated data block.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Fill {
     pub part: Part,
     pub place: Place,
     pub phase: usize,
-    /// Bytes of the block that are filled.
+    /// The number of bytes of the block that have been filled.
     pub done: u64,
 }
 
-/// What waits for the metadata.
+/// Work that needs the metadata, and may have to wait for it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Job {
     Part(Part),
@@ -97,7 +98,7 @@ impl Job {
     }
 }
 
-/// What a request of our own is for.
+/// The purpose of an internal request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Asked {
     Part(Part, usize),
@@ -134,7 +135,7 @@ impl Inner {
         Ok(inner)
     }
 
-    /// Does a read or a write.
+    /// Handles a read or write, on the fast path if possible.
     pub fn pass(&self, mut request: Request) {
         let is_forced = request.op == Op::Write { fua: true };
         let writes = request.op != Op::Read;
@@ -149,12 +150,12 @@ impl Inner {
         }
     }
 
-    /// Does a request in parts.
+    /// Handles a request on the slow path, in parts.
     pub fn split(&self, request: Request) {
         let (op, start, end) = (request.op, request.offset, request.offset + request.len);
         let chunk = self.pool.chunk_bytes;
         let is_forced = op == Op::Write { fua: true };
-        // One more, so that it does not end while parts are still made.
+        // Count one extra part, so that the request cannot complete while parts are still being created.
         let split = self.splits.borrow_mut().insert(Split { request, open: 1, result: Ok(()), is_forced });
         let parts = |from: u64, to: u64| {
             let mut at = from;
@@ -164,7 +165,7 @@ impl Inner {
                 at += len;
             }
         };
-        // Blocks that are concerned as a whole.
+        // The blocks that the request covers completely.
         let (first, last) = (start.next_multiple_of(chunk), end / chunk * chunk);
         let unmap = Job::Unmap { split, next: first / chunk, end: last / chunk };
         match op {
@@ -189,7 +190,7 @@ impl Inner {
         self.jobs.borrow_mut().push_back(job);
     }
 
-    /// One more thing has to be over before a request is.
+    /// Adds one more operation that must finish before the request completes.
     fn more(&self, split: usize) {
         if let Some(split) = self.splits.borrow_mut().get_mut(split) {
             split.open += 1;
@@ -213,14 +214,14 @@ impl Inner {
         self.completions.push(split.request, split.result);
     }
 
-    /// Does what has become possible.
+    /// Runs all jobs that can make progress.
     pub fn advance(&self) {
         let mut later = VecDeque::new();
         loop {
             let Some(job) = self.jobs.borrow_mut().pop_front() else { break };
             let mut step = self.step(job);
             if step == Err(Wait::Called) {
-                // Whoever ends before this is heard is seen by the second look.
+                // Register for a wakeup and then retry, so that an event in between is not missed.
                 self.listen();
                 step = self.step(job);
             }
@@ -230,7 +231,8 @@ impl Inner {
                 Err(Wait::Missing(blocks)) => self.lacks(job, blocks, &mut later),
                 Err(Wait::Commit) => {
                     self.listen();
-                    // The request ends after the commit that it caused: then its thread may rest.
+                    // The request completes only after the commit that it triggered, so that its thread cannot go idle before
+                    // then.
                     self.more(job.split());
                     let started = self.committer.start(self, job.split());
                     if started != Ok(true) {
@@ -240,7 +242,7 @@ impl Inner {
                         Err(Wait::Failed(kind)) => self.fail(job, kind.into()),
                         Err(Wait::Missing(blocks)) => self.lacks(job, blocks, &mut later),
                         Ok(false) => {
-                            // Somebody was faster.
+                            // Another thread has already committed.
                             self.caller.call();
                             later.push_back(job);
                         }
@@ -254,7 +256,7 @@ impl Inner {
         self.jobs.borrow_mut().append(&mut later);
     }
 
-    /// Has a job wait for blocks of the metadata, or fail with those that could not be read.
+    /// Makes a job wait for metadata blocks, or fails it if they could not be read.
     fn lacks(&self, job: Job, blocks: Vec<(u64, Kind)>, later: &mut VecDeque<Job>) {
         if let Some(why) = self.unread.get() {
             return self.fail(job, why);
@@ -263,7 +265,7 @@ impl Inner {
         later.push_back(job);
     }
 
-    /// Has other threads call when something changed.
+    /// Registers for a wakeup when another thread changes the pool.
     pub fn listen(&self) {
         if !self.is_listening.replace(true) {
             self.pool.wait(&self.caller);
@@ -278,7 +280,7 @@ impl Inner {
         self.part_done(job.split(), Err(why));
     }
 
-    /// Reads a block of the metadata.
+    /// Starts reading a metadata block.
     fn fetch(&self, at: u64, kind: Kind) {
         let is_asked =
             |(_, asked): (usize, &Asked)| matches!(asked, Asked::Block { at: other, .. } if *other == at);
@@ -300,7 +302,7 @@ impl Inner {
         }
     }
 
-    /// Sends what belongs to a commit.
+    /// Submits a request that is part of a commit.
     pub fn send_commit(&self, to: &Rc<dyn Channel>, request: Request) {
         self.send(to, Asked::Commit, request);
     }
@@ -317,7 +319,7 @@ impl Inner {
             Job::Unmap { split, next, end } => {
                 let rest = self.pool.write().unmap(self.volume, next..end)?;
                 if let Some(next) = rest {
-                    // The thread has others to serve.
+                    // Yield, because the thread has other users to serve.
                     self.rested.borrow_mut().push(Job::Unmap { split, next, end });
                     self.caller.call();
                     return Ok(());

@@ -1,7 +1,7 @@
-//! The end of a transaction: the counts of the metadata's own blocks, which say how often these are used, too.
+//! Ends a transaction by writing the metadata space map, whose counts include the space map's own blocks.
 //!
-//! Counts are in memory as a whole. Their trees and bitmaps are written here, in an order in which nothing changes twice: the tree of large
-//! counts, then the places of all bitmaps that change, and at last what is in these.
+//! All counts are held in memory. Their tree and bitmaps are written here in an order in which nothing changes twice: first the
+//! tree of large counts, then the locations of all changed bitmaps, and finally the contents of those bitmaps.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use crate::data::{Entry, bits, set_bits};
 use crate::layout::{BITMAP_ENTRIES, BLOCK_BYTES, Bytes, Kind, SpaceMap, Superblock, u32_at};
 use crate::tree::{BITMAPS, COUNTS, DETAILS, VOLUMES};
 
-/// Before the entries of an index.
+/// The size of the header before the entries of an index.
 const INDEX_HEADER_BYTES: usize = 16;
 
 impl Change<'_> {
-    /// Has the metadata say how often each of their blocks is used.
+    /// Writes the reference counts of all metadata blocks into the metadata space map.
     pub fn settle(&mut self) -> Step<()> {
         self.is_commit = true;
         for (at, before) in self.changed_counts() {
@@ -33,7 +33,7 @@ impl Change<'_> {
             self.release(old_index)?;
         }
         self.top.metadata.bitmaps = self.make(Kind::Index, Arc::new(*index))?;
-        // To give a bitmap another place changes counts, and with them perhaps another bitmap.
+        // Relocating a bitmap changes counts, which may change another bitmap.
         let mut moved = BTreeSet::new();
         loop {
             let changed = self.changed_counts().into_keys().map(|at| at / BITMAP_ENTRIES);
@@ -65,7 +65,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// The bitmap of the blocks from `first` on. What lies behind the end counts as free, and is never taken.
+    /// Builds the bitmap of the blocks from `first` on. Blocks beyond the end count as free, but are never allocated.
     fn bitmap(&self, first: u64, entry: &mut Entry) -> Step<Box<Bytes>> {
         let (mut bytes, mut first_free) = (Box::new([0; BLOCK_BYTES]), None);
         entry.free = BITMAP_ENTRIES as u32;
@@ -82,7 +82,7 @@ impl Change<'_> {
     }
 }
 
-/// The metadata of a new pool.
+/// Creates the metadata of a new pool.
 pub(crate) fn new_blocks(total: u64, chunk_sectors: u32) -> Step<Blocks> {
     let top = Superblock {
         needs_check: false,
@@ -111,7 +111,7 @@ pub(crate) fn new_blocks(total: u64, chunk_sectors: u32) -> Step<Blocks> {
     Ok(blocks)
 }
 
-/// Reads how often each block of the metadata is used; what it lacks is asked for like everything else.
+/// Loads the reference counts of all metadata blocks. Like any step, it stops and names the blocks that are not in memory.
 pub(crate) fn load_counts(view: &impl View, top: &Superblock) -> Step<(Vec<u32>, Vec<Entry>)> {
     let total = top.metadata.blocks;
     let index = view.block(top.metadata.bitmaps, Kind::Index)?;

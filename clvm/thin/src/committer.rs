@@ -1,4 +1,4 @@
-//! One thread's commits.
+//! The asynchronous commit on a channel's thread.
 //!
 //! ```text
 //!   flush the data ─▶ new blocks of the metadata ─▶ flush ─▶ the first block, forced ─▶ requests to freed blocks have ended ─▶ discard these
@@ -14,23 +14,23 @@ use crate::layout::BLOCK_BYTES;
 use crate::pool::Pool;
 use crate::state::{Commit, Wait};
 
-/// Blocks of one request.
+/// The maximum number of blocks in one request.
 const RUN_MAX: usize = 256;
-/// Requests at a time.
+/// The maximum number of requests in flight.
 const UNDER_WAY_MAX: usize = 32;
 
-/// See the module.
+/// The state machine of one thread's commit.
 #[derive(Default)]
 pub(crate) struct Committer(RefCell<Option<Work>>);
 
 struct Work {
     commit: Commit,
     step: Step,
-    /// What the step has yet to send.
+    /// The requests of this step that have not been submitted yet.
     queue: VecDeque<Request>,
     open: usize,
     result: Result<(), IoError>,
-    /// The request that waits for it.
+    /// The user request that is waiting for the commit.
     split: usize,
 }
 
@@ -42,13 +42,13 @@ enum Step {
     First,
     Drain,
     Discards,
-    /// It failed: the first block gets to say so.
+    /// The commit failed, so set `needs_check` in the superblock.
     Doubt,
     Over,
 }
 
 impl Committer {
-    /// Begins one; false: there is nothing to do. A request that waits for it ends with it.
+    /// Starts a commit, or returns false if there is nothing to commit. The request `split` completes with the commit.
     pub fn start(&self, inner: &Inner, split: usize) -> Result<bool, Wait> {
         let Some(commit) = inner.pool.write().begin_commit()? else { return Ok(false) };
         *self.0.borrow_mut() =
@@ -57,12 +57,12 @@ impl Committer {
         Ok(true)
     }
 
-    /// One of its requests is done.
+    /// Handles the completion of one of the commit's requests.
     pub fn answered(&self, inner: &Inner, result: Result<(), IoError>) {
         let mut now = self.0.borrow_mut();
         let Some(work) = &mut *now else { return };
         work.open -= 1;
-        // What the device cannot discard stays as it is.
+        // Ignore failures of discards, which leave the data as it is, and of the `needs_check` write.
         if work.step != Step::Discards && work.step != Step::Doubt {
             work.result = work.result.and(result);
         }
@@ -73,7 +73,7 @@ impl Committer {
         }
     }
 
-    /// Requests of others may have ended.
+    /// Rechecks whether the requests that the commit is draining have finished.
     pub fn look(&self, inner: &Inner) {
         if self.0.borrow().as_ref().is_some_and(|work| work.step == Step::Drain) {
             self.next(inner);
@@ -85,7 +85,7 @@ impl Committer {
             let mut now = self.0.borrow_mut();
             let Some(work) = &mut *now else { return };
             if work.step == Step::Drain && !work.commit.freed.is_empty() {
-                // Whoever ends after the look calls.
+                // Register first, so that a request that finishes after the check causes a wakeup.
                 inner.listen();
                 if !inner.pool.is_over(work.commit.old_phase) {
                     return;
@@ -114,7 +114,7 @@ impl Committer {
         inner.part_done(work.split, work.result);
     }
 
-    /// The thread was ended in the middle of one.
+    /// Fails the commit in progress, because its thread is exiting.
     pub fn desert(&self, pool: &Pool) {
         if self.0.take().is_some() {
             pool.write().end_commit(Err(IoErrorKind::Gone.into()));
@@ -151,7 +151,7 @@ impl Work {
         }
     }
 
-    /// Blocks that follow each other are written together.
+    /// Returns the writes of the new blocks. Adjacent blocks share one request.
     fn writes(&self) -> Vec<Request> {
         let blocks = &self.commit.blocks;
         let runs = blocks.chunk_by(|(at, _), (next, _)| at + 1 == *next).flat_map(|run| run.chunks(RUN_MAX));

@@ -1,4 +1,5 @@
-//! How often each data block is used: bitmaps that a tree leads to, and a tree of the counts that do not fit into two bits.
+//! The data space map, which holds the reference count of each data block. It consists of a tree of bitmaps, and a tree of the
+//! counts that do not fit in two bits.
 
 use std::sync::Arc;
 
@@ -6,10 +7,10 @@ use crate::blocks::{Change, Step, View, damaged};
 use crate::layout::{BITMAP_ENTRIES, BLOCK_BYTES, Bytes, Kind, SpaceMap, u32_at, u64_at};
 use crate::tree::{BITMAPS, COUNTS};
 
-/// Before the counts.
+/// The size of a bitmap's header.
 const HEADER_BYTES: usize = 16;
 
-/// What leads to a bitmap.
+/// The index entry of a bitmap.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
     pub block: u64,
@@ -32,7 +33,7 @@ impl Entry {
     }
 }
 
-/// The two bits of a count, the higher one first.
+/// Reads a two-bit count, whose higher bit is stored first.
 pub(crate) fn bits(bitmap: &Bytes, at: u64) -> u32 {
     let pair = bitmap[HEADER_BYTES + (at / 4) as usize] >> (at % 4 * 2) & 3;
     u32::from((pair & 1) << 1 | pair >> 1)
@@ -56,7 +57,7 @@ fn entry(view: &impl View, map: &SpaceMap, bitmap: u64) -> Step<Entry> {
     }
 }
 
-/// How often a data block is used.
+/// Returns the reference count of a data block.
 pub(crate) fn count(view: &impl View, map: &SpaceMap, at: u64) -> Step<u32> {
     if at >= map.blocks {
         return damaged(map.bitmaps, "a data block is used that does not exist");
@@ -72,7 +73,7 @@ pub(crate) fn count(view: &impl View, map: &SpaceMap, at: u64) -> Step<u32> {
     }
 }
 
-/// The bitmap, or a copy of it, that may be changed.
+/// Returns a bitmap that may be modified, copying it first if necessary.
 fn own(change: &mut Change<'_>, at: u64) -> Step<u64> {
     if change.is_own(at)? {
         return Ok(at);
@@ -108,7 +109,7 @@ fn set(change: &mut Change<'_>, at: u64, old: u32, new: u32) -> Step<()> {
     Ok(())
 }
 
-/// A free block is used.
+/// Allocates a free data block.
 pub(crate) fn take(change: &mut Change<'_>, at: u64) -> Step<()> {
     match count(change, &change.top.data, at)? {
         0 => set(change, at, 0, 1),
@@ -116,7 +117,7 @@ pub(crate) fn take(change: &mut Change<'_>, at: u64) -> Step<()> {
     }
 }
 
-/// One more uses a block.
+/// Increments a data block's reference count.
 pub(crate) fn add(change: &mut Change<'_>, at: u64) -> Step<()> {
     match count(change, &change.top.data, at)? {
         0 => damaged(change.top.data.bitmaps, "a data block is used, and counts as free"),
@@ -124,7 +125,7 @@ pub(crate) fn add(change: &mut Change<'_>, at: u64) -> Step<()> {
     }
 }
 
-/// One less uses a block.
+/// Decrements a data block's reference count.
 pub(crate) fn release(change: &mut Change<'_>, at: u64) -> Step<()> {
     match count(change, &change.top.data, at)? {
         0 => damaged(change.top.data.bitmaps, "a data block is used, and counts as free"),
@@ -137,7 +138,7 @@ pub(crate) fn release(change: &mut Change<'_>, at: u64) -> Step<()> {
     }
 }
 
-/// The first block from `from` on that nobody uses, and that `is_taken` does not refuse.
+/// Finds the first free block from `from` on that `is_taken` does not exclude.
 pub(crate) fn find_free(
     view: &impl View,
     map: &SpaceMap,
@@ -164,7 +165,7 @@ pub(crate) fn find_free(
     Ok(None)
 }
 
-/// The device has so many blocks now.
+/// Extends the space map to `blocks` blocks.
 pub(crate) fn grow(change: &mut Change<'_>, blocks: u64) -> Step<()> {
     let known = change.top.data.blocks.div_ceil(BITMAP_ENTRIES);
     for bitmap in known..blocks.div_ceil(BITMAP_ENTRIES) {

@@ -1,4 +1,4 @@
-//! For tests/fuzz: metadata that anybody could have written, with checksums that are right.
+//! The fuzz target (tests/fuzz) for arbitrary pool metadata with valid checksums.
 
 use std::cell::RefCell;
 use std::sync::{Arc, OnceLock};
@@ -11,7 +11,7 @@ use crate::{Ask, Io, Message, Options, Pool};
 const BLOCKS: usize = 128;
 const DATA_BYTES: u64 = 512 << 16;
 
-/// Does what a pool asks for on these bytes.
+/// Performs a pool's I/O on this buffer.
 fn io(metadata: &RefCell<Vec<u8>>) -> Box<Io<'_>> {
     Box::new(|ask| {
         let mut bytes = metadata.borrow_mut();
@@ -34,7 +34,7 @@ fn open(metadata: &RefCell<Vec<u8>>) -> Option<Arc<Pool>> {
     Pool::open(device, data, Options::default(), &mut io(metadata)).ok()
 }
 
-/// Uses volumes: gives blocks places, and takes some away.
+/// Exercises the volumes by mapping some blocks and unmapping others.
 fn exercise(pool: &Pool, io: &mut Io<'_>) {
     for volume in 1..4 {
         for block in [0, 7, 150, 151, 9000] {
@@ -42,14 +42,14 @@ fn exercise(pool: &Pool, io: &mut Io<'_>) {
                 continue;
             };
             assert!(place.data < DATA_BYTES >> 16, "a place that there is not");
-            // What is damaged is refused.
+            // An error is expected if the metadata is corrupt.
             drop(pool.until_done(io, |pool| pool.write().map(&place)));
         }
         drop(pool.until_done(io, |pool| pool.write().unmap(volume, 100..160)));
     }
 }
 
-/// A pool with volumes that share blocks.
+/// Builds a valid pool with volumes that share blocks.
 fn sound() -> Vec<u8> {
     let metadata = RefCell::new(vec![0; BLOCKS * BLOCK_BYTES]);
     if let Some(pool) = open(&metadata) {
@@ -71,7 +71,7 @@ fn sound() -> Vec<u8> {
     metadata.into_inner()
 }
 
-/// What a block is, by its checksum.
+/// Determines a block's kind from its checksum.
 fn kind(at: u64, bytes: &Bytes) -> Option<Kind> {
     let kinds = [
         Kind::Superblock,
@@ -85,10 +85,10 @@ fn kind(at: u64, bytes: &Bytes) -> Option<Kind> {
     kinds.into_iter().find(|kind| kind.check(at, bytes).is_ok())
 }
 
-/// Changes words of a sound pool as `input` says, and uses what that is.
+/// Mutates a valid pool's metadata as `input` specifies, and exercises the result.
 ///
 /// # Panics
-/// A place was given that there is not, or what was committed cannot be opened.
+/// A data block beyond the device was allocated, or the committed metadata cannot be opened.
 pub fn fuzz(input: &[u8]) {
     static SOUND: OnceLock<Vec<u8>> = OnceLock::new();
     let mut bytes = SOUND.get_or_init(sound).clone();

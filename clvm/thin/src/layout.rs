@@ -1,38 +1,38 @@
-//! Blocks of a pool's metadata: their checksums, and the first one.
+//! The on-disk format of a pool's metadata blocks: their checksums, and the superblock.
 
 use std::fmt;
 
 use crate::mapping::TIME_MAX;
 use crate::node;
 
-/// Bytes of a block.
+/// The size of a metadata block.
 pub const BLOCK_BYTES: usize = 4096;
-/// Blocks that metadata have at most: what the bitmaps of one index count.
+/// The maximum number of metadata blocks, which is what the bitmaps of one index can cover.
 pub(crate) const BLOCKS_MAX: u64 = 255 * BITMAP_ENTRIES;
-/// Counts in a bitmap.
+/// The number of counts in a bitmap.
 pub(crate) const BITMAP_ENTRIES: u64 = (BLOCK_BYTES as u64 - 16) * 4;
 
 pub(crate) type Bytes = [u8; BLOCK_BYTES];
 
-/// What a block is.
+/// The type of a metadata block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Kind {
     Superblock,
-    /// Of a tree whose values have so many bytes.
+    /// A node of a B-tree whose values have this size in bytes.
     Node(u8),
-    /// Two bits for each block that it counts.
+    /// A space map bitmap, with two bits for each block.
     Bitmap,
-    /// Where the bitmaps of the metadata's own blocks are.
+    /// The index of the metadata space map's bitmaps.
     Index,
 }
 
-/// Metadata that contradict themselves.
+/// Corruption in the metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "metadata block {block}: {what}; thin_check says more, thin_repair makes new metadata of what is there"
 )]
 pub struct Damage {
-    /// The block that shows it.
+    /// The block in which the corruption was found.
     pub block: u64,
     /// What is wrong.
     pub what: &'static str,
@@ -52,14 +52,14 @@ impl Kind {
         !crc32c::crc32c(&bytes[4..]) ^ self.salt()
     }
 
-    /// Makes a block ready to be written.
+    /// Sets a block's number and checksum before it is written.
     pub fn seal(self, block: u64, bytes: &mut Bytes) {
         bytes[8..16].copy_from_slice(&block.to_le_bytes());
         let sum = self.sum(bytes);
         bytes[..4].copy_from_slice(&sum.to_le_bytes());
     }
 
-    /// Whether a block was written as this, and there.
+    /// Verifies a block's checksum, number and structure for this kind.
     pub fn check(self, block: u64, bytes: &Bytes) -> Result<(), Damage> {
         if u32_at(bytes, 0) != self.sum(bytes) {
             return Err(Damage { block, what: "its checksum is wrong" });
@@ -84,14 +84,14 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     bytes.get(at..at + 8).and_then(|word| word.try_into().ok()).map_or(0, u64::from_le_bytes)
 }
 
-/// Counts of blocks: how often each one is used.
+/// The root of a space map, which holds the reference counts of blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SpaceMap {
     pub blocks: u64,
     pub used: u64,
-    /// The index, or a tree of its entries.
+    /// The index block, or the root of a tree of index entries.
     pub bitmaps: u64,
-    /// A tree of the counts that two bits do not hold.
+    /// The root of the tree of counts that do not fit in two bits.
     pub counts: u64,
 }
 
@@ -113,65 +113,65 @@ impl SpaceMap {
 const MAGIC: u64 = 27_022_010;
 const VERSION: u32 = 2;
 const NEEDS_CHECK: u32 = 1;
-/// Of a data block, in sectors.
+/// The valid data block sizes, in sectors.
 const CHUNKS: std::ops::RangeInclusive<u32> = 128..=2 << 20;
 
-/// The first block: everything else is found from here.
+/// The superblock (block 0), from which everything else is reachable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Superblock {
     pub needs_check: bool,
     pub uuid: [u8; 16],
-    /// Raised by each snapshot.
+    /// The pool's logical clock, which each snapshot increments.
     pub time: u32,
     pub transaction_id: u64,
-    /// A state that user space keeps.
+    /// The root of a metadata snapshot that user space holds.
     pub held_root: u64,
     pub data: SpaceMap,
     pub metadata: SpaceMap,
     pub mappings: u64,
     pub details: u64,
-    /// Of a data block, in sectors.
+    /// The data block size in sectors.
     pub chunk_sectors: u32,
     pub metadata_blocks: u64,
-    /// What is added in ways that older programs may pass over.
+    /// Feature flags that older programs may ignore.
     pub compatible: u32,
-    /// And here in ways that only let them read.
+    /// Feature flags that restrict older programs to reading.
     pub read_compatible: u32,
 }
 
-/// Why metadata cannot be used.
+/// Why a pool's metadata cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
-    /// Something is broken.
+    /// The metadata is corrupt.
     #[error("{0}")]
     Damaged(#[from] Damage),
-    /// They are something else.
+    /// The device holds another format, or an unsupported version.
     #[error("{what} is {found}; {right} would be right")]
     Foreign {
-        /// Which field.
+        /// The name of the field.
         what: &'static str,
-        /// What it says.
+        /// The actual value.
         found: u64,
-        /// What is known.
+        /// The supported values.
         right: &'static str,
     },
     /// A device is too small.
     #[error("the {what} device has {found} bytes; {wanted} are needed")]
     Small {
-        /// Which one.
+        /// The device: metadata or data.
         what: &'static str,
-        /// What it has.
+        /// Its size.
         found: u64,
-        /// What it should have.
+        /// The size that is needed.
         wanted: u64,
     },
-    /// They could not be read or written.
+    /// The metadata could not be read or written.
     #[error("{0}")]
     Io(#[from] block::IoError),
 }
 
 impl Superblock {
-    /// Reads it; none: the metadata are new.
+    /// Decodes the superblock. Returns `None` if the metadata is new.
     pub fn decode(bytes: &Bytes) -> Result<Option<Superblock>, Unusable> {
         if bytes.iter().all(|byte| *byte == 0) {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! Thin pools in the kernel's format: blocks that are there once somebody writes them, and snapshots that share them.
+//! Thin pools in the kernel's format: blocks are allocated on first write, and snapshots share them.
 //!
 //! ```text
 //!   users ─▶ Thin ─ mapped, and its own ─────────────────────────────────────▶ data device
@@ -7,24 +7,26 @@
 //! ```
 //!
 //! # How an engine uses this
-//! 1. [`Pool::open`] with the devices of the metadata and the data; metadata that begin with a block of zeroes become a new pool. What it
-//!    needs of a thread that may wait is a function that does an [`Ask`]: reads and writes of the metadata, flushes, a discard of data, and
-//!    a pause of a millisecond while others are at work.
-//! 2. [`Thin::new`] for each volume, by its number in the pool and the size that the volume group gives it.
-//! 3. [`Pool::tell`] for what the volume group has as messages; each is on the medium when it returns, or nothing of it is. Before
-//!    [`Message::CreateSnap`], the origin's gate is frozen and settled: with requests under way it is refused.
-//! 4. [`Pool::tick`] each second: it ends the wait of writes for which there is no space. [`Pool::commit`] now and then, so that a crash does not
-//!    cost more than the last seconds of what nobody flushed. Before the devices are let go of, once more.
-//! 5. The devices may grow at any time; the pool takes the space when it needs it, or at [`Pool::grow`]. [`Pool::figures`] says how full both
-//!    are, and why the metadata stopped to change.
+//! 1. Call [`Pool::open`] with the metadata and data devices. Metadata that starts with a block of zeroes becomes a new pool. The
+//!    pool does blocking I/O through a function that performs an [`Ask`]: a metadata read or write, a flush, a data discard, or a
+//!    one-millisecond pause while another thread is working.
+//! 2. Call [`Thin::new`] for each volume, with its device ID in the pool and its size from the VG.
+//! 3. Call [`Pool::tell`] for each message in the VG metadata. A message is either on stable storage when the call returns, or
+//!    has had no effect. Before [`Message::CreateSnap`], freeze the origin's gate and let it drain, because the message is
+//!    refused while requests are in flight.
+//! 4. Call [`Pool::tick`] every second, which times out writes that are waiting for space. Call [`Pool::commit`] periodically, so
+//!    that a crash loses only the last few seconds of unflushed writes, and once more before releasing the devices.
+//! 5. The devices may grow at any time. The pool picks up the new space when it needs it, or at [`Pool::grow`]. [`Pool::figures`]
+//!    reports how full both devices are, and why the metadata has become read-only.
 //!
-//! Invariants, which the tests hold against disks that forget and tear:
-//! 1. Nothing that the last commit uses is written to before the next one is on the medium: at any moment, the medium has the metadata of one commit, and
-//!    each count in them is right.
-//! 2. A data block that was freed goes to nobody else before that is committed, and before all requests that could still mean its old user have ended.
-//! 3. A volume gets a block when all of the block's content is there: nobody reads what somebody else left.
-//! 4. A step of the metadata is done as a whole or not at all. It never waits while it has the lock; a request that needs no new block takes one shared
-//!    lock and allocates nothing.
+//! Invariants, which the tests check against disks that lose and tear writes:
+//! 1. Nothing that the last commit uses is overwritten before the next commit is on stable storage. The disk therefore always
+//!    holds the metadata of one commit, with correct reference counts.
+//! 2. A freed data block is not reused until the release is committed and all requests that could still refer to its old owner
+//!    have finished.
+//! 3. A block is mapped into a volume only after all of its contents have been written, so no volume can read another's old data.
+//! 4. A metadata step is applied completely or not at all, and never blocks while it holds the lock. A request that needs no new
+//!    block takes one shared lock and allocates nothing.
 
 mod admin;
 mod blocks;

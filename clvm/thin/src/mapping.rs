@@ -1,6 +1,7 @@
-//! Volumes of a pool, and where their blocks are.
+//! The thin volumes of a pool, and their block mappings.
 //!
-//! A block is shared where its volume was part of a snapshot after the block was mapped: times say so, which each snapshot raises.
+//! A block is treated as shared if its volume took part in a snapshot after the block was mapped. This is decided by comparing
+//! timestamps from a clock that each snapshot increments.
 
 use std::ops::Range;
 
@@ -9,59 +10,59 @@ use crate::data;
 use crate::layout::{u32_at, u64_at};
 use crate::tree::{DETAILS, MAPPING, VOLUMES};
 
-/// Numbers and times have 24 bits.
+/// The largest device ID and timestamp. Both have 24 bits.
 pub(crate) const TIME_MAX: u32 = (1 << 24) - 1;
-/// Mappings that one step takes away.
+/// The maximum number of mappings that one step removes.
 const REMOVED_MAX: usize = 256;
 
-/// What is known of a volume, beside its mappings.
+/// A volume's record in the details tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Details {
-    /// Blocks that it has.
+    /// The number of mapped blocks.
     pub mapped: u64,
-    /// The pool's transaction id when it was made.
+    /// The pool's transaction ID when the volume was created.
     pub transaction_id: u64,
-    /// When that was, in the pool's time.
+    /// The creation time, on the pool's clock.
     pub created: u32,
-    /// When it last was part of a snapshot.
+    /// The last time at which the volume took part in a snapshot.
     pub snapshotted: u32,
 }
 
-/// Where a block of a volume is.
+/// The mapping of one block of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mapped {
     pub data: u64,
-    /// Another volume may have it, too.
+    /// Another volume may map the same data block.
     pub is_shared: bool,
 }
 
-/// A message that cannot be done.
+/// Why a message was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// Another one has the number.
+    /// The device ID is already in use.
     #[error("the pool has a volume {0} already")]
     Exists(u32),
-    /// There is none.
+    /// No volume has this device ID.
     #[error("the pool has no volume {0}")]
     Unknown(u32),
-    /// A number that no volume has.
+    /// The device ID is out of range.
     #[error("volumes have numbers up to {TIME_MAX}, and not {0}")]
     Number(u32),
-    /// Somebody else was faster.
+    /// Another writer has changed the transaction ID.
     #[error("the pool's transaction id is {found}, and not {expected}")]
     Transaction {
-        /// What it is.
+        /// The actual ID.
         found: u64,
-        /// What was said.
+        /// The expected ID.
         expected: u64,
     },
-    /// There were too many snapshots.
+    /// The pool's clock is exhausted by too many snapshots.
     #[error("the pool's clock is at its end after {TIME_MAX} snapshots")]
     Time,
 }
 
 pub(crate) fn unpack(value: u64) -> (u64, u32) {
-    // The lower bits fit.
+    // The cast is safe, because only 24 bits remain.
     (value >> 24, (value & u64::from(TIME_MAX)) as u32)
 }
 
@@ -89,12 +90,12 @@ impl Details {
     }
 }
 
-/// What is known of a volume.
+/// Looks up a volume's details.
 pub(crate) fn details(view: &impl View, root: u64, volume: u32) -> Step<Option<Details>> {
     Ok(DETAILS.find(view, root, volume.into())?.map(Details::decode))
 }
 
-/// Volumes of a pool, in order from `from` on.
+/// Returns the first volume whose device ID is at least `from`.
 pub(crate) fn next_volume(blocks: &Blocks, from: u32) -> Step<Option<(u32, Details)>> {
     let found = DETAILS.next(blocks, blocks.top.details, from.into()..u64::from(TIME_MAX) + 1)?;
     Ok(found.map(|(volume, details)| (volume as u32, Details::decode(details))))
@@ -107,7 +108,7 @@ fn root(view: &impl View, volumes: u64, volume: u32) -> Step<u64> {
     }
 }
 
-/// A volume as it is looked at.
+/// A read-only view of one volume's mappings.
 #[derive(Clone, Copy)]
 pub(crate) struct Look<'a> {
     blocks: &'a Blocks,
@@ -116,7 +117,7 @@ pub(crate) struct Look<'a> {
 }
 
 impl<'a> Look<'a> {
-    /// None: there is no such volume.
+    /// Returns `None` if the volume does not exist.
     pub fn new(blocks: &'a Blocks, volume: u32) -> Step<Option<Look<'a>>> {
         let Some(Details { snapshotted, .. }) = details(blocks, blocks.top.details, volume)? else {
             return Ok(None);
@@ -124,7 +125,7 @@ impl<'a> Look<'a> {
         Ok(Some(Look { blocks, root: root(blocks, blocks.top.mappings, volume)?, snapshotted }))
     }
 
-    /// The tree of its mappings.
+    /// Returns the root of the volume's mapping tree.
     #[cfg(test)]
     pub fn root(&self) -> u64 {
         self.root
@@ -138,12 +139,12 @@ impl<'a> Look<'a> {
         Ok(Mapped { data, is_shared: self.snapshotted > time })
     }
 
-    /// Where a block is.
+    /// Looks up a block's mapping.
     pub fn find(&self, block: u64) -> Step<Option<Mapped>> {
         MAPPING.find(self.blocks, self.root, block)?.map(|value| self.mapped(value)).transpose()
     }
 
-    /// The first block of the range that is mapped.
+    /// Returns the first mapped block in the range.
     pub fn next(&self, range: Range<u64>) -> Step<Option<(u64, Mapped)>> {
         let found = MAPPING.next(self.blocks, self.root, range)?;
         found.map(|(block, value)| Ok((block, self.mapped(value)?))).transpose()
@@ -156,9 +157,10 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Has a volume's mappings changed, the path to them first.
+    /// Applies `change` to a volume's mapping tree, after unsharing the path to its root.
     fn with_root(&mut self, volume: u32, change: impl FnOnce(&mut Self, u64) -> Step<u64>) -> Step<()> {
-        // What leads there may be shared with a state that somebody keeps: that has to count the mappings before they change.
+        // The path may be shared with a held metadata snapshot. Copying it first counts that reference to the mappings before
+        // they change.
         let old = root(self, self.top.mappings, volume)?;
         self.top.mappings = VOLUMES.insert(self, self.top.mappings, volume.into(), &old.to_le_bytes())?;
         let new = change(self, old)?;
@@ -166,7 +168,7 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Puts a free data block where a volume had another one, or none. False: there is no such volume any more.
+    /// Maps a block to a free data block, replacing any old mapping. Returns false if the volume no longer exists.
     pub fn map(&mut self, volume: u32, block: u64, data: u64) -> Step<bool> {
         let Some(mut details) = details(self, self.top.details, volume)? else { return Ok(false) };
         let time = self.top.time;
@@ -186,7 +188,7 @@ impl Change<'_> {
         Ok(true)
     }
 
-    /// Takes mappings of a range away. From where on there may be more; none: that was all.
+    /// Removes a batch of mappings in a range. Returns where to continue, or `None` if the range is done.
     pub fn unmap(&mut self, volume: u32, range: Range<u64>) -> Step<Option<u64>> {
         let Some(mut details) = details(self, self.top.details, volume)? else { return Ok(None) };
         let (mut next, mut removed) = (range.start, 0);
@@ -227,7 +229,7 @@ impl Change<'_> {
         self.set_details(volume, &Details { mapped, transaction_id, created, snapshotted: created })
     }
 
-    /// Makes a volume without blocks.
+    /// Creates an empty volume.
     pub fn create_thin(&mut self, volume: u32) -> Step<Result<(), Refused>> {
         if let Err(refused) = self.may_make(volume)? {
             return Ok(Err(refused));
@@ -236,7 +238,7 @@ impl Change<'_> {
         self.make_volume(volume, root, 0).map(Ok)
     }
 
-    /// Makes a volume that is what another one is now.
+    /// Creates a snapshot of `origin`.
     pub fn create_snap(&mut self, volume: u32, origin: u32) -> Step<Result<(), Refused>> {
         if let Err(refused) = self.may_make(volume)? {
             return Ok(Err(refused));
@@ -249,7 +251,8 @@ impl Change<'_> {
         }
         self.top.time += 1;
         let root = root(self, self.top.mappings, origin)?;
-        // In this order: a shared path to the volumes is copied, and counts the root once more, before it is counted here.
+        // Copy a shared path to the volume first, which adds its own reference to the root. Only then add the snapshot's
+        // reference.
         self.top.mappings = VOLUMES.insert(self, self.top.mappings, origin.into(), &root.to_le_bytes())?;
         self.add(root)?;
         details.snapshotted = self.top.time;
@@ -257,7 +260,7 @@ impl Change<'_> {
         self.make_volume(volume, root, details.mapped).map(Ok)
     }
 
-    /// Takes a volume away.
+    /// Deletes a volume.
     pub fn delete(&mut self, volume: u32) -> Step<Result<(), Refused>> {
         if details(self, self.top.details, volume)?.is_none() {
             return Ok(Err(Refused::Unknown(volume)));
@@ -268,7 +271,7 @@ impl Change<'_> {
         MAPPING.release(self, root).map(Ok)
     }
 
-    /// Raises the number by which the volume group knows what the pool was told.
+    /// Advances the transaction ID, from which the VG can tell which messages the pool has processed.
     pub fn set_transaction_id(&mut self, expected: u64, new: u64) -> Result<(), Refused> {
         let found = self.top.transaction_id;
         if found != expected {

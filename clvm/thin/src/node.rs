@@ -1,4 +1,4 @@
-//! A node of a tree: a header, keys in order, and their values.
+//! A B-tree node: a header, sorted keys, and their values.
 
 use crate::layout::{BLOCK_BYTES, Bytes, u32_at, u64_at};
 
@@ -6,16 +6,16 @@ const HEADER_BYTES: usize = 32;
 const INTERNAL: u32 = 1;
 const LEAF: u32 = 2;
 
-/// Reads a node that [`check`] found good.
+/// Read access to a node that has passed [`check`].
 #[derive(Clone, Copy)]
 pub(crate) struct Node<'a>(pub &'a Bytes);
 
-/// Entries that a node has room for: a third of them is the least that it may have.
+/// Returns the maximum number of entries in a node. The minimum is a third of that.
 fn room(value_bytes: usize) -> usize {
     (BLOCK_BYTES - HEADER_BYTES) / (8 + value_bytes) / 3 * 3
 }
 
-/// What is wrong with a node whose leaves have values of that size.
+/// Validates a node of a tree whose leaf values have `value_bytes` bytes.
 pub(crate) fn check(bytes: &Bytes, value_bytes: usize) -> Result<(), &'static str> {
     let node = Node(bytes);
     let flags = u32_at(bytes, 4);
@@ -63,12 +63,12 @@ impl<'a> Node<'a> {
         self.0.get(start..start + self.value_bytes()).unwrap_or_default()
     }
 
-    /// The node below, or a value of eight bytes.
+    /// Returns a child's block number, or an eight-byte value.
     pub fn word(self, at: usize) -> u64 {
         u64_at(self.value(at), 0)
     }
 
-    /// Where a key is, or belongs.
+    /// Returns the index of a key, or the index at which it would be inserted.
     pub fn search(self, key: u64) -> Result<usize, usize> {
         let (mut low, mut high) = (0, self.len());
         while low < high {
@@ -82,17 +82,17 @@ impl<'a> Node<'a> {
         Err(low)
     }
 
-    /// The entry of an internal node below which a key is.
+    /// Returns the entry of an internal node whose subtree covers a key.
     pub fn child(self, key: u64) -> usize {
         self.search(key).unwrap_or_else(|at| at.saturating_sub(1))
     }
 }
 
-/// Changes a node.
+/// Write access to a node.
 pub(crate) struct NodeMut<'a>(pub &'a mut Bytes);
 
 impl NodeMut<'_> {
-    /// Makes the block an empty node.
+    /// Initializes the block as an empty node.
     pub fn clear(&mut self, is_leaf: bool, value_bytes: usize) {
         let value_bytes = if is_leaf { value_bytes } else { 8 };
         self.0.fill(0);
@@ -116,7 +116,7 @@ impl NodeMut<'_> {
         self.0[start..start + value.len()].copy_from_slice(value);
     }
 
-    /// Puts an entry in; there has to be room.
+    /// Inserts an entry. The node must not be full.
     pub fn insert(&mut self, at: usize, key: u64, value: &[u8]) {
         let node = Node(self.0);
         let (len, max, size) = (node.len(), node.max(), node.value_bytes());
@@ -137,7 +137,7 @@ impl NodeMut<'_> {
         self.put(16, len as u32 - 1);
     }
 
-    /// Moves the entries of two neighbours, so that the left one has `left` of them.
+    /// Redistributes entries between this node and its right sibling, so that this node has `left` of them.
     pub fn share(&mut self, other: &mut NodeMut<'_>, left: usize) {
         while Node(self.0).len() > left {
             let last = Node(self.0).len() - 1;

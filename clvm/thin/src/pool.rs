@@ -1,4 +1,4 @@
-//! The pool: what threads share.
+//! The pool object that all threads share.
 
 use std::fmt;
 use std::ops::Range;
@@ -13,18 +13,18 @@ use crate::layout::{BLOCK_BYTES, BLOCKS_MAX, Bytes, Kind};
 use crate::mapping::Look;
 use crate::state::{Cause, Commit, Figures, Now, Place, State, Wait};
 
-/// How a pool is used.
+/// The options of a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Of a data block, in sectors, where the metadata are new.
+    /// The data block size in sectors, for a new pool.
     pub chunk_sectors: u32,
-    /// Blocks are zeroed before they are used in part.
+    /// Zero a new block if the first write covers only part of it.
     pub zero_new_blocks: bool,
     /// Discards free blocks.
     pub discard: bool,
-    /// And what was freed is discarded on the data device.
+    /// Freed blocks are also discarded on the data device.
     pub discard_passdown: bool,
-    /// How long writes wait for space before they fail; zero: they do not wait.
+    /// How long writes wait for space before they fail. Zero makes them fail immediately.
     pub no_space_after: Duration,
 }
 
@@ -40,17 +40,17 @@ impl Default for Options {
     }
 }
 
-/// Requests of a volume that are with the data device, by the phase in which they began.
+/// The counts of a volume's requests in flight on the data device, by the phase in which they started.
 #[derive(Debug, Default)]
 pub(crate) struct Flights([AtomicUsize; 2]);
 
 impl Flights {
-    /// While the pool's state is locked.
+    /// Counts a new request. The pool's state must be locked.
     pub fn begin(&self, phase: usize) {
         self.0[phase & 1].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Whether it was the last one.
+    /// Counts a finished request. Returns whether it was the last of its phase.
     pub fn end(&self, phase: usize) -> bool {
         self.0[phase & 1].fetch_sub(1, Ordering::SeqCst) == 1
     }
@@ -60,18 +60,18 @@ impl Flights {
     }
 }
 
-/// Where a request goes.
+/// The result of looking up a block for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Located {
-    /// To that byte of the data device, in that phase.
+    /// The block is at this offset on the data device, and the request is counted in this phase.
     At(u64, usize),
-    /// There are zeroes.
+    /// The block is unmapped, and reads as zeroes.
     Nowhere,
-    /// The block is shared: it needs a new place first.
+    /// The block is shared, so a write needs a new data block first.
     Elsewhere,
 }
 
-/// See the module.
+/// A thin pool.
 pub struct Pool {
     pub(crate) metadata: Arc<dyn BlockDevice>,
     pub(crate) data: Arc<dyn BlockDevice>,
@@ -80,7 +80,7 @@ pub struct Pool {
     state: RwLock<State>,
     /// Threads with requests that wait for another thread, or for space.
     waiting: Mutex<Vec<Caller>>,
-    /// Somebody waits for requests to end.
+    /// A commit is waiting for requests to drain.
     is_awaited: AtomicBool,
     flights: Mutex<Vec<(u32, Weak<Flights>)>>,
 }
@@ -122,23 +122,23 @@ impl Pool {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How much there is.
+    /// Returns the pool's usage and status.
     pub fn figures(&self) -> Figures {
         self.read().figures()
     }
 
-    /// Has `caller` called when something changed.
+    /// Registers `caller` for a wakeup at the next change.
     pub(crate) fn wait(&self, caller: &Caller) {
         lock(&self.waiting).push(caller.clone());
     }
 
-    /// Something changed for whoever waits.
+    /// Wakes all waiting threads.
     pub(crate) fn call_all(&self) {
         let waiting = std::mem::take(&mut *lock(&self.waiting));
         waiting.iter().for_each(Caller::call);
     }
 
-    /// The counters of a volume.
+    /// Creates and registers the in-flight counters of a channel to `volume`.
     pub(crate) fn join(&self, volume: u32) -> Arc<Flights> {
         let flights: Arc<Flights> = Arc::default();
         let mut all = lock(&self.flights);
@@ -147,7 +147,7 @@ impl Pool {
         flights
     }
 
-    /// Whether a volume has requests under way. While the state is locked.
+    /// Whether a volume has requests in flight. The state must be locked.
     pub(crate) fn is_busy(&self, volume: u32) -> bool {
         let flights = lock(&self.flights);
         let mut its =
@@ -155,14 +155,14 @@ impl Pool {
         its.any(|flights| !(flights.is_over(0) && flights.is_over(1)))
     }
 
-    /// A request of that phase is over.
+    /// Records that a request of this phase has finished.
     pub(crate) fn landed(&self, flights: &Flights, phase: usize) {
         if flights.end(phase) && self.is_awaited.load(Ordering::SeqCst) {
             self.call_all();
         }
     }
 
-    /// Whether no request of that phase is under way; whoever waits for that is called.
+    /// Whether all requests of this phase have finished. If not, waiters are woken when they have.
     pub(crate) fn is_over(&self, phase: usize) -> bool {
         self.is_awaited.store(true, Ordering::SeqCst);
         let is_over = lock(&self.flights)
@@ -173,14 +173,14 @@ impl Pool {
         is_over
     }
 
-    /// Takes the sizes that the devices have now; whether they have grown.
+    /// Grows the pool to the current sizes of its devices. Returns whether they have grown.
     pub(crate) fn take_sizes(&self) -> Now<bool> {
         let data = self.data.geometry().size_bytes / self.chunk_bytes;
         self.write().grow(data, metadata_blocks(&*self.metadata))
     }
 
-    /// Begins a request to bytes that lie together and are mapped, and for a write are the volume's own; a forced write also wants them to be
-    /// on the medium. Where they are, and the phase by which it ends.
+    /// The fast path. Starts a request whose range is mapped contiguously. For a write, the blocks must not be shared, and for an
+    /// FUA write, the mappings must be committed. Returns the offset on the data device and the request's phase.
     pub(crate) fn route(
         &self,
         volume: u32,
@@ -207,7 +207,7 @@ impl Pool {
         Some((place * self.chunk_bytes + bytes.start % self.chunk_bytes, state.phase))
     }
 
-    /// Begins a request to a block that is the volume's own, or may be read; the phase by which it ends.
+    /// Looks up one block. If it can be read or written in place, starts a request and returns its phase.
     pub(crate) fn locate(&self, volume: u32, block: u64, writes: bool, flights: &Flights) -> Now<Located> {
         let state = self.read();
         Ok(match state.find(volume, block)? {
@@ -220,7 +220,8 @@ impl Pool {
         })
     }
 
-    /// A new place for a block, unless it has one of its own; and the phase by which the request ends that copies the old one.
+    /// Reserves a new data block for a block, unless it already has an unshared one. Also returns the phase of the request that
+    /// copies the old contents.
     pub(crate) fn reserve(&self, volume: u32, block: u64, flights: &Flights) -> Now<Option<(Place, usize)>> {
         let mut is_again = false;
         loop {
@@ -240,7 +241,7 @@ impl Pool {
         }
     }
 
-    /// Takes a block that was read when the pool was at `generation`.
+    /// Caches a metadata block that was read when the pool was at `generation`.
     pub(crate) fn load(
         &self,
         at: u64,
@@ -250,7 +251,7 @@ impl Pool {
     ) -> Result<(), IoError> {
         let mut state = self.write();
         if state.generation != generation {
-            // It may be another one by now.
+            // A commit has happened since, so the block may have been reused.
             return Ok(());
         }
         state.blocks.load(at, kind, bytes).map_err(|damage| {
@@ -259,7 +260,7 @@ impl Pool {
         })
     }
 
-    /// What is to be discarded on the data device after a commit, in bytes.
+    /// Returns the byte ranges to discard on the data device after a commit.
     pub(crate) fn discards(&self, commit: &Commit) -> Vec<(u64, u64)> {
         let is_wanted = self.options.discard_passdown && self.data.features().discard;
         let runs = commit.freed.iter().filter(|_| is_wanted);
@@ -268,7 +269,7 @@ impl Pool {
 }
 
 impl ResizeWatcher for Pool {
-    /// Whoever waits for space looks again, and grows the pool first.
+    /// Wakes the writes that are waiting for space. They grow the pool when they retry.
     fn resized(&self, _: Geometry) {
         self.call_all();
     }

@@ -1,14 +1,14 @@
-//! Numbers, kept as runs.
+//! A set of numbers, stored as ranges.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// See the module.
+/// A set of block numbers, as a map from the start of each range to its end.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Runs(BTreeMap<u64, u64>);
 
 impl Runs {
-    /// Adds one that is not there.
+    /// Adds a number that is not in the set yet.
     pub fn insert(&mut self, at: u64) {
         let (mut start, mut end) = (at, at + 1);
         if let Some((&before, &until)) = self.0.range(..at).next_back()

@@ -1,4 +1,4 @@
-//! A pool as all threads have it: what is asked of its metadata, one step at a time.
+//! The state of a pool that all threads share, and the single-step operations on its metadata.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -13,110 +13,111 @@ use crate::layout::{Bytes, Damage, Kind};
 use crate::mapping::{Look, Mapped};
 use crate::runs::Runs;
 
-/// Runs of freed blocks after which a commit comes first.
+/// The number of ranges of freed blocks above which a commit must come before further changes.
 const FREED_MAX: usize = 64 << 10;
 
-/// Why nothing of a pool's metadata changes any more. What is mapped can be read, and written to where no snapshot shares it.
+/// Why a pool's metadata has become read-only. Mapped blocks can still be read, and written unless a snapshot shares them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Cause {
-    /// They are full; they change again once their device has grown.
+    /// The metadata is full. It becomes writable again once its device has grown.
     #[error("its metadata are full: extend their volume")]
     Full,
-    /// They were found to be damaged, or to have been.
+    /// The `needs_check` flag is set, because corruption was found or suspected.
     #[error("its metadata need a check: run thin_check, and thin_repair if that finds something")]
     NeedsCheck,
-    /// They contradict themselves.
+    /// The metadata is corrupt.
     #[error("{0}")]
     Damaged(Damage),
-    /// They could not be written, or their data could not.
+    /// A write or flush of the metadata or of the data failed.
     #[error("its metadata could not be written: {0}")]
     Io(IoError),
-    /// A newer program made them, with something that this one would break.
+    /// A newer program has enabled features that a write by this one would break.
     #[error("its metadata have features ({0:#x}) that only let others read them")]
     Features(u32),
 }
 
-/// How much a pool has.
+/// A pool's usage and status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Figures {
-    /// The number by which the volume group knows what the pool was told.
+    /// The transaction ID, from which the VG can tell which messages the pool has processed.
     pub transaction_id: u64,
-    /// Data blocks that are used, and all of them.
+    /// The used and total data blocks.
     pub data: (u64, u64),
-    /// The same of the metadata, in blocks of 4 KiB. Those that are kept for commits count as used, as the kernel has it.
+    /// The used and total metadata blocks of 4 KiB. As in the kernel, the reserve for commits counts as used.
     pub metadata: (u64, u64),
-    /// Why the metadata do not change.
+    /// Why the metadata is read-only, if it is.
     pub read_only: Option<Cause>,
-    /// Writes wait for space, or fail for want of it.
+    /// Writes are waiting for space, or failing for lack of it.
     pub is_full: bool,
 }
 
 pub(crate) struct State {
     pub blocks: Blocks,
-    /// Data blocks that are filled, and mapped then.
+    /// The data blocks that are being filled and will then be mapped.
     reserved: HashSet<u64>,
-    /// Blocks of volumes that get a new place.
+    /// The volume blocks that are getting a new data block.
     moving: HashSet<(u32, u64)>,
-    /// Data blocks that nobody uses since the last commit. Requests may still be under way there, and the last commit may use them.
+    /// The data blocks freed since the last commit. They may still have requests in flight, and the last commit may still use
+    /// them.
     pub freed: Runs,
-    /// Volumes whose mappings the last commit does not have.
+    /// The volumes with uncommitted mappings.
     changed: HashSet<u32>,
-    /// Where free blocks are looked for.
+    /// The block at which the search for a free block starts.
     cursor: u64,
-    /// A commit is under way: the metadata do not change.
+    /// A commit is in progress, so the metadata must not change.
     pub is_at_work: bool,
-    /// Which counters requests use now.
+    /// The phase in which new requests are counted.
     pub phase: usize,
-    /// Raised by each commit.
+    /// Incremented by each commit.
     pub generation: u64,
     pub read_only: Option<Cause>,
-    /// Nobody waits for space: writes fail at once.
+    /// Writes fail immediately instead of waiting for space.
     pub is_strict: bool,
-    /// Somebody waits for space, since when, and whether that was long enough.
+    /// The state of the out-of-space timer, if a write is waiting for space or has timed out.
     pub starved: Option<Starved>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Starved {
-    /// The clock was not looked at since.
+    /// The timer will start at the next tick.
     New,
     Since(Mono),
     GivenUp,
 }
 
-/// Why a step has to wait, or cannot be done.
+/// Why a step has to wait or has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Wait {
-    /// These blocks have to be read.
+    /// These blocks must be read first.
     Missing(Vec<(u64, Kind)>),
-    /// Somebody else is at work, or there is no space: whoever waits is called.
+    /// Another thread is working, or there is no space. The caller must wait for a wakeup.
     Called,
-    /// There is space after a commit.
+    /// A commit is needed first, to free space.
     Commit,
-    /// It is not possible.
+    /// The step has failed.
     Failed(IoErrorKind),
 }
 
 pub(crate) type Now<T> = Result<T, Wait>;
 
-/// A block of a volume that gets a new place.
+/// A volume block that is getting a new data block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     pub volume: u32,
     pub block: u64,
-    /// The new one.
+    /// The new data block.
     pub data: u64,
-    /// Where its content is.
+    /// The data block that holds the current contents, if any.
     pub old: Option<u64>,
 }
 
-/// What is written, and in which order: the data first, then these, and the first block after them.
+/// The writes of a commit. The data is flushed first, then `blocks` are written, and the superblock last.
 pub(crate) struct Commit {
     pub blocks: Vec<(u64, Arc<Bytes>)>,
     pub first: Box<Bytes>,
-    /// Requests that began before this use the other counters.
+    /// The phase of the requests that started before this commit.
     pub old_phase: usize,
-    /// Data blocks that are free then.
+    /// The data blocks that this commit frees.
     pub freed: Runs,
 }
 
@@ -155,7 +156,7 @@ impl State {
         }
     }
 
-    /// What came of a step that only looks.
+    /// Converts the result of a read-only step.
     pub fn looked<T>(&self, step: Step<T>) -> Now<T> {
         step.map_err(|stop| match stop {
             Stop::Missing(blocks) => Wait::Missing(blocks),
@@ -201,7 +202,7 @@ impl State {
         }
     }
 
-    /// A place for a block that has none of its own; none: it has.
+    /// Reserves a new data block for a volume block. Returns `None` if it already has an unshared one.
     pub fn reserve(&mut self, volume: u32, block: u64) -> Now<Option<Place>> {
         let old = match self.find(volume, block)? {
             Some(Mapped { is_shared: false, .. }) => return Ok(None),
@@ -240,7 +241,7 @@ impl State {
         Ok(Some(Place { volume, block, data, old }))
     }
 
-    /// The block is filled: it is the volume's from now on.
+    /// Maps a filled data block into its volume.
     pub fn map(&mut self, place: &Place) -> Now<()> {
         let done = self.change(|change| change.map(place.volume, place.block, place.data));
         if done.is_ok() {
@@ -252,10 +253,10 @@ impl State {
         if done? { Ok(()) } else { Err(Wait::Failed(IoErrorKind::Gone)) }
     }
 
-    /// Takes mappings of a volume away, a part of them at a time. From where on there may be more; none: that was all.
+    /// Removes a batch of a volume's mappings. Returns where to continue, or `None` if the range is done.
     pub fn unmap(&mut self, volume: u32, blocks: Range<u64>) -> Now<Option<u64>> {
         if self.moving.iter().any(|(of, block)| *of == volume && blocks.contains(block)) {
-            // It would come back with what it had.
+            // Wait for the block that is being filled, or it would be mapped again with its old contents.
             return Err(Wait::Called);
         }
         let next = self.change(|change| change.unmap(volume, blocks))?;
@@ -263,29 +264,29 @@ impl State {
         Ok(next)
     }
 
-    /// The block was not filled.
+    /// Releases the reservation of a block that was not mapped.
     pub fn give_back(&mut self, place: &Place) {
         self.reserved.remove(&place.data);
         self.moving.remove(&(place.volume, place.block));
     }
 
-    /// Nobody knows whether the block is still being filled: nothing else goes there.
+    /// Abandons a block whose filling may still be in flight. It stays reserved, so that it is never reused.
     pub fn forget(&mut self, place: &Place) {
         self.moving.remove(&(place.volume, place.block));
     }
 
-    /// Whether the last commit has all of a volume's mappings.
+    /// Whether all of a volume's mappings are committed.
     pub fn is_clean(&self, volume: u32) -> bool {
         !self.changed.contains(&volume)
     }
 
-    /// Begins a commit; none: there is nothing to do.
+    /// Starts a commit. Returns `None` if there is nothing to commit.
     pub fn begin_commit(&mut self) -> Now<Option<Commit>> {
         if self.is_at_work {
             return Err(Wait::Called);
         }
         match &self.read_only {
-            // It is all on the medium, or will never be.
+            // Everything is already on stable storage, or never will be.
             _ if !self.blocks.is_changed() => return Ok(None),
             None | Some(Cause::Full) => {}
             Some(_) => return Err(Wait::Failed(IoErrorKind::ReadOnly)),
@@ -307,7 +308,7 @@ impl State {
         let old_phase = self.phase;
         let freed = std::mem::take(&mut self.freed);
         if !freed.is_empty() {
-            // Until the commit is over, nothing takes them.
+            // Keep the blocks excluded from allocation until the commit has finished.
             self.freed = freed.clone();
             self.phase ^= 1;
         }
@@ -315,7 +316,7 @@ impl State {
         Ok(Some(Commit { blocks, first, old_phase, freed }))
     }
 
-    /// The commit is on the medium, and nothing is under way any more where it freed something.
+    /// Ends a commit. On success, it must be on stable storage, and the blocks that it freed must have no requests in flight.
     pub fn end_commit(&mut self, result: Result<(), IoError>) {
         self.is_at_work = false;
         match result {
@@ -329,7 +330,7 @@ impl State {
         }
     }
 
-    /// The devices have so many blocks now. Whether there may be space where there was none.
+    /// Grows the pool to these device sizes, in blocks. Returns whether new space may be available.
     pub fn grow(&mut self, data: u64, metadata: u64) -> Now<bool> {
         let grows_metadata = metadata > self.blocks.total();
         if data <= self.blocks.top.data.blocks && !grows_metadata {

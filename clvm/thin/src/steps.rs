@@ -1,4 +1,4 @@
-//! Parts of requests: what is done with one block.
+//! The slow path: handles the part of a request that falls within one block.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,9 +11,9 @@ use crate::mapping::Look;
 use crate::pool::Located;
 use crate::state::Wait;
 
-/// Bytes of one request that fills a block.
+/// The maximum size of one request that fills a block.
 const PIECE_BYTES: u64 = 1 << 20;
-/// Extents of one answer.
+/// The maximum number of extents in one reply.
 const EXTENTS_MAX: usize = 1024;
 
 impl Inner {
@@ -21,7 +21,7 @@ impl Inner {
         self.splits.borrow().get(split).map_or(Op::Flush, |split| split.request.op)
     }
 
-    /// Goes over the user's bytes from `at` on, and those of `other`.
+    /// Calls `each` on corresponding slices of the user's buffers, starting at volume offset `at`, and of `other`.
     fn copy(&self, split: usize, at: u64, mut other: &mut [u8], each: impl Fn(&mut [u8], &mut [u8])) {
         let mut splits = self.splits.borrow_mut();
         let Some(split) = splits.get_mut(split) else { return };
@@ -46,7 +46,7 @@ impl Inner {
                 self.copy(part.split, part.at, &mut zeroes, |theirs, ours| theirs.copy_from_slice(ours));
                 self.part_done(part.split, Ok(()));
             }
-            // There are zeroes.
+            // An unmapped block already reads as zeroes.
             Located::Nowhere if !matches!(op, Op::Write { .. }) => self.part_done(part.split, Ok(())),
             Located::Nowhere | Located::Elsewhere => {
                 match self.pool.reserve(self.volume, block, &self.flights)? {
@@ -59,7 +59,7 @@ impl Inner {
     }
 
     fn part(&self, part: Part, phase: usize, op: Op, at: u64) {
-        // Where it was forced, a commit follows.
+        // Drop FUA, because a commit follows in that case.
         let op = if let Op::Write { .. } = op { Op::Write { fua: false } } else { op };
         let mut request = Request::new(op, at, part.len);
         if let Op::Read | Op::Write { .. } = op {
@@ -72,14 +72,14 @@ impl Inner {
         self.send(&self.data, Asked::Part(part, phase), request);
     }
 
-    /// Fills the next piece of a new block, with the user's bytes in it.
+    /// Fills the next piece of a new block, including the user's data.
     fn fill(&self, fill: Fill) {
         let Fill { part, place, done: start, .. } = fill;
         let chunk = self.pool.chunk_bytes;
         let end = (start + PIECE_BYTES).min(chunk);
         let within = part.at % chunk;
         if place.old.is_none() && !self.pool.options.zero_new_blocks {
-            // What else the block has is nobody's business.
+            // Zeroing is disabled, so the rest of the block is left as it is.
             let mut buf = self.buffers.get(part.len as usize);
             self.copy(part.split, part.at, &mut buf, |theirs, ours| ours.copy_from_slice(theirs));
             let write = Request::write(place.data * chunk + within, Bufs::from_iter([buf]), false);
@@ -168,7 +168,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Nobody is there any more who could be told.
+    /// Fails all waiting jobs, because the channel is closing.
     pub fn close(&self) {
         let rested = self.rested.take();
         for job in self.jobs.take().into_iter().chain(rested) {
@@ -233,7 +233,7 @@ impl Called for Inner {
 }
 
 impl Drop for Inner {
-    /// A thread that was ended leaves others to go on: without what it was about to do.
+    /// Abandons this channel's unfinished work when its thread exits, so that other threads can continue.
     fn drop(&mut self) {
         for (_, asked) in self.asked.take() {
             if let Asked::Fill(fill) = asked {

@@ -1,6 +1,6 @@
-//! Trees of 64-bit keys, which snapshots share: a node that is used by several is copied before it changes.
+//! Copy-on-write B-trees with 64-bit keys. Snapshots share nodes, and a shared node is copied before it is modified.
 //!
-//! Nodes below the root keep at least a third of their entries, as other programs expect.
+//! Nodes below the root are kept at least one third full, as other programs expect.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -11,12 +11,12 @@ use crate::layout::{BLOCK_BYTES, Bytes, Kind};
 use crate::node::{Node, NodeMut};
 use crate::{data, mapping};
 
-/// Levels that a tree may have: with three entries in each node it would have more keys than there are blocks.
+/// The maximum depth of a tree. Even with three entries per node, such a tree would have more keys than there are blocks.
 const DEPTH_MAX: usize = 24;
-/// Blocks that are asked for together.
+/// The maximum number of missing blocks that are requested at once.
 const MISSING_MAX: usize = 1024;
 
-/// What values refer to, and count.
+/// What a tree's values hold references to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Holds {
     Nothing,
@@ -33,15 +33,15 @@ pub(crate) struct Tree {
     holds: Holds,
 }
 
-/// Of one volume: its blocks, with the data blocks and times.
+/// One volume's mappings, from block to data block and timestamp.
 pub(crate) const MAPPING: Tree = Tree { value_bytes: 8, holds: Holds::Data };
-/// Volumes, with their mappings.
+/// The mapping tree of each volume.
 pub(crate) const VOLUMES: Tree = Tree { value_bytes: 8, holds: Holds::Trees };
-/// Volumes, with what else is known of them.
+/// The details of each volume.
 pub(crate) const DETAILS: Tree = Tree { value_bytes: 24, holds: Holds::Nothing };
-/// Bitmaps of data blocks.
+/// The index entries of the data space map's bitmaps.
 pub(crate) const BITMAPS: Tree = Tree { value_bytes: 16, holds: Holds::Nothing };
-/// Counts that are larger than two.
+/// The reference counts that are larger than two.
 pub(crate) const COUNTS: Tree = Tree { value_bytes: 4, holds: Holds::Nothing };
 
 impl Tree {
@@ -49,12 +49,12 @@ impl Tree {
         Kind::Node(self.value_bytes)
     }
 
-    /// A block that may be an internal node has values of eight bytes, whatever the leaves have.
+    /// Reads a node. An internal node has eight-byte values, whatever size the leaves have.
     fn node(self, view: &impl View, at: u64) -> Step<Node<'_>> {
         view.block(at, self.kind()).map(Node)
     }
 
-    /// The value of a key.
+    /// Looks up a key.
     pub fn find(self, view: &impl View, root: u64, key: u64) -> Step<Option<&[u8]>> {
         let mut at = root;
         for _ in 0..DEPTH_MAX {
@@ -67,7 +67,7 @@ impl Tree {
         damaged(root, "its tree has no end")
     }
 
-    /// The first key of the range that there is, and its value.
+    /// Returns the first key in the range, with its value.
     pub fn next(self, view: &impl View, root: u64, range: Range<u64>) -> Step<Option<(u64, &[u8])>> {
         self.next_at(view, root, range, DEPTH_MAX)
     }
@@ -101,7 +101,7 @@ impl Tree {
         Ok(None)
     }
 
-    /// An empty tree.
+    /// Creates an empty tree.
     pub fn make(self, change: &mut Change<'_>) -> Step<u64> {
         self.make_node(change, true)
     }
@@ -116,7 +116,7 @@ impl Tree {
         change.edit(at, self.kind()).map(NodeMut)
     }
 
-    /// The node, or a copy of it, that may be changed.
+    /// Returns a node that may be modified, copying it first if necessary.
     fn own(self, change: &mut Change<'_>, at: u64) -> Step<u64> {
         if change.is_own(at)? {
             return Ok(at);
@@ -124,7 +124,7 @@ impl Tree {
         let bytes: Bytes = *self.node(change, at)?.0;
         let copy = change.make(self.kind(), Arc::new(bytes))?;
         if change.release(at)? > 0 {
-            // Both have what is below now.
+            // The original and the copy now both reference the children.
             self.each_below(&bytes, &mut |holds, word| match holds {
                 Holds::Data => data::add(change, word),
                 _ => change.add(word),
@@ -133,7 +133,7 @@ impl Tree {
         Ok(copy)
     }
 
-    /// What the entries of a node count: nodes and roots, or data blocks.
+    /// Calls `each` for everything that a node references: child nodes, tree roots or data blocks.
     fn each_below(self, bytes: &Bytes, each: &mut dyn FnMut(Holds, u64) -> Step<()>) -> Step<()> {
         let node = Node(bytes);
         for entry in 0..node.len() {
@@ -147,7 +147,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Gives a key a value, the one that it had is not counted any more by whoever calls this. The tree's new root.
+    /// Inserts or replaces a value, and returns the tree's new root. The caller must release whatever the old value referenced.
     pub fn insert(self, change: &mut Change<'_>, root: u64, key: u64, value: &[u8]) -> Step<u64> {
         let mut root = self.own(change, root)?;
         let node = self.node(change, root)?;
@@ -193,7 +193,7 @@ impl Tree {
         Ok(new)
     }
 
-    /// Splits a full own node below another one that has room.
+    /// Splits a full, unshared node whose parent has a free slot.
     fn split(self, change: &mut Change<'_>, above: u64, entry: usize) -> Step<()> {
         let left = self.node(change, above)?.word(entry);
         let node = self.node(change, left)?;
@@ -205,7 +205,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Has the left one of two own neighbours have so many entries, and the other one the rest.
+    /// Redistributes the entries of two unshared siblings, so that the left one has `count` and the right one the rest.
     fn share(self, change: &mut Change<'_>, left: u64, right: u64, count: usize) -> Step<()> {
         let mut other: Bytes = *self.node(change, right)?.0;
         self.edit(change, left)?.share(&mut NodeMut(&mut other), count);
@@ -213,7 +213,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Takes a key out that is there. The tree's new root.
+    /// Removes an existing key, and returns the tree's new root.
     pub fn remove(self, change: &mut Change<'_>, root: u64, key: u64) -> Step<u64> {
         let mut root = self.own(change, root)?;
         let mut at = root;
@@ -234,7 +234,7 @@ impl Tree {
             let node = self.node(change, at)?;
             let below = node.word(node.child(key));
             if at == root && node.len() == 1 {
-                // It says nothing that the one below does not say.
+                // A root with a single child is redundant.
                 change.release(root)?;
                 root = below;
             }
@@ -243,7 +243,7 @@ impl Tree {
         damaged(root, "its tree has no end")
     }
 
-    /// Fills a child that has the least that it may have from a neighbour, or joins them.
+    /// Refills a minimally filled child from a sibling, or merges the two.
     fn rebalance(self, change: &mut Change<'_>, above: u64, entry: usize) -> Step<()> {
         let first = entry.saturating_sub(1);
         let (left, right) =
@@ -264,7 +264,7 @@ impl Tree {
         Ok(())
     }
 
-    /// One less uses the tree; with the last one all of it goes.
+    /// Drops one reference to the tree. The last one frees all of it.
     pub fn release(self, change: &mut Change<'_>, root: u64) -> Step<()> {
         let mut missing = HashSet::new();
         self.gather(change, root, DEPTH_MAX, &mut missing)?;
@@ -274,7 +274,8 @@ impl Tree {
         self.release_at(change, root, DEPTH_MAX)
     }
 
-    /// Names what has to be read before the tree can go: all at once, since each step begins anew after a read.
+    /// Collects the blocks that must be read before the tree can be freed. They are requested together, because a step restarts
+    /// after each read.
     fn gather(
         self,
         change: &Change<'_>,
@@ -320,7 +321,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Whether what is below an entry is what its keys say. Without that, few blocks could lead to many ways.
+    /// Checks that a child's keys are within its parent entry's range. Without this check, a few corrupt blocks could form a huge
+    /// number of paths.
     fn check_below(self, view: &impl View, node: Node<'_>, entry: usize) -> Step<()> {
         let below = self.node(view, node.word(entry))?;
         let until = if entry + 1 < node.len() { node.key(entry + 1) } else { u64::MAX };

@@ -1,4 +1,4 @@
-//! A thin volume as a device.
+//! A thin volume as a block device.
 
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
@@ -11,7 +11,7 @@ use block::{
 use crate::channel::Inner;
 use crate::pool::Pool;
 
-/// See the module.
+/// The block device of one thin volume in a pool.
 #[derive(Debug)]
 pub struct Thin {
     pool: Arc<Pool>,
@@ -20,7 +20,7 @@ pub struct Thin {
 }
 
 impl Thin {
-    /// The volume with that number, of that size: the pool itself knows none.
+    /// Creates the device of the volume with this ID. The caller supplies the size, because the pool does not record it.
     pub fn new(pool: Arc<Pool>, volume: u32, size_bytes: u64) -> Thin {
         Thin { pool, volume, size_bytes }
     }
@@ -29,7 +29,7 @@ impl Thin {
 impl BlockDevice for Thin {
     fn geometry(&self) -> Geometry {
         let below = self.pool.data.geometry();
-        // Blocks have 1 GiB at most.
+        // The cast is safe, because a block is at most 1 GiB.
         let chunk = self.pool.chunk_bytes as u32;
         Geometry {
             size_bytes: self.size_bytes,
@@ -56,7 +56,7 @@ impl BlockDevice for Thin {
         Ok(Rc::new(ThinChannel { inner: Inner::open(&self.pool, self.volume, context)?, geometry, features }))
     }
 
-    /// It keeps its size.
+    /// Does nothing, because this device never changes size.
     fn watch(&self, _: Weak<dyn ResizeWatcher>) {}
 }
 

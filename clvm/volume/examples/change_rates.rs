@@ -1,4 +1,4 @@
-//! How long a change of a group with 10,000 LVs takes: `cargo run --release -p plinth-clvm-volume --example change_rates`.
+//! Benchmarks changes to a VG with 10,000 LVs: `cargo run --release -p plinth-clvm-volume --example change_rates`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use base::random::SeededRandom;
@@ -15,13 +15,13 @@ use plinth_clvm_volume::{Amount, Change, Occasion, choice::Choice};
 const LVS: usize = 10_000;
 const ROUNDS: u32 = 100;
 
-/// Nanoseconds that this thread has had a processor: others use the machine, too.
+/// Returns this thread's CPU time in nanoseconds, which excludes other load on the host.
 fn spent() -> u64 {
     let times = std::fs::read_to_string("/proc/thread-self/schedstat").expect("a kernel that counts");
     times.split(' ').next().and_then(|spent| spent.parse().ok()).expect("a number")
 }
 
-/// The mean of some rounds: the kernel counts in ticks.
+/// Prints the mean of several rounds, because the kernel accounts CPU time in ticks.
 fn measure<T>(what: &str, mut run: impl FnMut() -> T) {
     let mut sum = 0;
     for _ in 0..ROUNDS {

@@ -1,18 +1,18 @@
-//! Which free extents are taken.
+//! The extent allocator.
 //!
-//! The policies are tried from the strictest one on up to the one that was asked for, each for what the ones before left:
+//! The policies are tried from the strictest up to the requested one. Each allocates what the earlier ones could not:
 //!
 //! | policy | where extents go |
 //! |---|---|
-//! | contiguous | behind the last ones; of a new LV, to the place that fits best |
-//! | cling | to the PVs that the LV begins on, or that it got just now |
-//! | cling_by_tags | to PVs of the same sites ([`Choice::with_sites`]); the legs of a new LV go to different sites where each has room in one piece |
-//! | normal | to one place on each PV, those with the most room first; no two legs on one PV |
-//! | anywhere | to any place, also two legs on one PV |
+//! | contiguous | directly after the existing extents; for a new LV, in the best-fitting free area |
+//! | cling | on the PVs on which the LV starts, or which this allocation has just used |
+//! | cling_by_tags | on PVs of the same sites ([`Choice::with_sites`]); the legs of a new LV go to different sites if each fits in one area |
+//! | normal | in one area on each PV, largest first; never two legs on one PV |
+//! | anywhere | in any area, even with two legs on one PV |
 //!
-//! lvm2 does the same, and where this module makes a choice that looks odd, it is lvm2's: the places of a PV are looked at from the
-//! largest on, one that is taken for a look goes behind those that are larger than what would be left of it, and looking goes on
-//! from there. Programs and people know where extents go, and the two can be compared move by move.
+//! lvm2 does the same, and any choice here that looks odd is lvm2's. A PV's free areas are examined from the largest down. A
+//! tentatively reserved area is moved behind those that are larger than its remainder, and the search continues from there.
+//! Programs and people can therefore predict where extents go, and the two allocators can be compared step by step.
 
 use std::ops::Range;
 
@@ -23,54 +23,54 @@ use crate::Refusal;
 use crate::choice::Choice;
 use crate::space::Space;
 
-/// What is wanted.
+/// An allocation request.
 #[derive(Clone, Debug)]
 pub(crate) struct Wanted<'g> {
-    /// The LV, for messages.
+    /// The LV's name, for messages.
     pub name: &'g str,
-    /// Parts that lie beside each other: stripes, or images.
+    /// The number of parallel areas: stripes or images.
     pub legs: usize,
-    /// Extents of the LV for each one of a leg: the number of stripes, or 1.
+    /// The number of LV extents per extent of one leg: the number of stripes, or 1.
     pub multiple: u32,
-    /// Of the LV.
+    /// The number of LV extents to allocate.
     pub extents: u32,
-    /// See the module; not [`Allocation::Inherit`].
+    /// The allocation policy. It must not be [`Allocation::Inherit`].
     pub policy: Allocation,
-    /// Where the LV that grows is, if it has as many legs.
+    /// The existing legs of an LV that is being extended, if it has the same number of legs.
     pub before: Option<Vec<Trail>>,
-    /// Less will do.
+    /// Allocating fewer extents is acceptable.
     pub is_at_most: bool,
 }
 
-/// A leg that is there.
+/// The location of an existing leg.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Trail {
     /// The PV of its first extent.
     pub first: usize,
-    /// The PV of its last one, and the extent after that.
+    /// The PV of its last extent, and the extent that follows it.
     pub end: (usize, u32),
 }
 
-/// Extents that each leg gets.
+/// One allocated area for each leg.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Given {
-    /// So many.
+    /// The number of extents per leg.
     pub count: u32,
     /// The PV and the first extent, for each leg.
     pub at: Vec<(usize, u32)>,
 }
 
-/// A free place.
+/// A free area.
 #[derive(Clone, Copy, Debug)]
 struct Free {
     id: usize,
     start: u32,
     count: u32,
-    /// What this look leaves of it.
+    /// The extents that remain after tentative reservations.
     left: u32,
 }
 
-/// A place that was looked at, and how much of it would be taken.
+/// A candidate area, and how many extents would be taken from it.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
     pv: usize,
@@ -80,16 +80,16 @@ struct Seen {
 
 struct Allocator<'w> {
     wanted: &'w Wanted<'w>,
-    /// Whether two PVs are at one site; none: no sites are named.
+    /// Tells whether two PVs are at the same site. `None` if no sites are configured.
     is_same_site: Option<&'w dyn Fn(usize, usize) -> bool>,
-    /// Of each PV, the largest place first.
+    /// The free areas of each PV, largest first.
     pvs: Vec<(usize, Vec<Free>)>,
     given: Vec<Given>,
-    /// Extents of the LV that are still missing.
+    /// The number of LV extents that remain to be allocated.
     missing: u32,
 }
 
-/// Finds extents for what is wanted.
+/// Allocates extents for a request.
 pub(crate) fn allocate(
     group: &VolumeGroup,
     choice: &Choice,
@@ -117,7 +117,7 @@ pub(crate) fn allocate(
     Ok(allocator.given)
 }
 
-/// Puts a place before the first one that is smaller than `size`, and says where that is.
+/// Inserts an area before the first one that is smaller than `size`, and returns its index.
 fn insert(places: &mut Vec<Free>, place: Free, size: u32) -> usize {
     let at = places.iter().position(|other| size > other.count).unwrap_or(places.len());
     places.insert(at, place);
@@ -157,7 +157,7 @@ impl Allocator<'_> {
         }
     }
 
-    /// What one leg still needs.
+    /// Returns the number of extents that each leg still needs.
     fn needed(&self) -> u32 {
         self.missing / self.wanted.multiple
     }
@@ -171,7 +171,7 @@ impl Allocator<'_> {
         self.take(seen)
     }
 
-    /// The largest place on the PV of each leg; where there is none for each of them, what is near any of them.
+    /// Allocates the largest area on each leg's own PV. If not every leg has one, uses areas on the PVs of any leg.
     fn cling(&mut self) {
         let wanted = self.wanted;
         let mut is_by_leg = true;
@@ -195,7 +195,7 @@ impl Allocator<'_> {
         }
     }
 
-    /// The largest place of a PV at the site of each leg.
+    /// Allocates the largest area on a PV at each leg's site.
     fn cling_by_tags(&mut self) {
         let (Some(is_same_site), Some(before)) = (self.is_same_site, &self.wanted.before) else { return };
         while self.missing > 0 {
@@ -206,7 +206,7 @@ impl Allocator<'_> {
         }
     }
 
-    /// PVs that were used before come first, as long as they have places.
+    /// Allocates on any PVs, preferring those already used as long as they have free areas.
     fn normal(&mut self) {
         let mut is_near = true;
         while self.missing > 0 {
@@ -223,7 +223,8 @@ impl Allocator<'_> {
         }
     }
 
-    /// For each leg the place behind its end, or else the largest one of a PV that is near; each PV serves one leg. All legs, or none.
+    /// Selects, for each leg, the area directly after its end, or else the largest area on a PV that `is_near` accepts. Each PV
+    /// serves one leg. Returns areas for all legs, or none.
     fn positional(&mut self, is_near: Option<&dyn Fn(usize, usize) -> bool>) -> Vec<Seen> {
         self.forget_looks();
         let before = self.wanted.before.as_deref().unwrap_or_default();
@@ -244,8 +245,9 @@ impl Allocator<'_> {
         legs.into_iter().collect::<Option<_>>().unwrap_or_default()
     }
 
-    /// A place of each PV, the largest ones first: the smallest that is enough, or the largest. Where only what is `near` counts, that
-    /// is the smallest place of these PVs, or one right behind the LV. With `is_same_site`, one of each site.
+    /// Selects one area per PV, largest first. On each PV that is the smallest sufficient area, or else the largest. With `near`,
+    /// it is the smallest area of those PVs, or one directly after the LV. With `is_same_site`, only one area per site is
+    /// selected.
     fn one_of_each_pv(
         &mut self,
         near: Option<&[usize]>,
@@ -293,7 +295,7 @@ impl Allocator<'_> {
         seen
     }
 
-    /// Places until there are enough for all legs; one may serve several.
+    /// Collects areas until there are enough for all legs. One area may serve several legs.
     fn anywhere(&mut self) -> bool {
         self.forget_looks();
         let (needed, legs) = (self.needed(), self.wanted.legs);
@@ -307,7 +309,7 @@ impl Allocator<'_> {
                         at += 1;
                         continue;
                     }
-                    // Those beyond the legs are looked at, and not taken.
+                    // Areas beyond the number of legs are examined, but not reserved.
                     let wanted = if seen.len() < legs { needed } else { 0 };
                     seen.push(Seen { pv: *pv, id: place.id, count: place.left.min(wanted) });
                     at = look(places, at, wanted);
@@ -328,7 +330,7 @@ impl Allocator<'_> {
         self.take(seen)
     }
 
-    /// All places are whole again, in the order that looks have left.
+    /// Cancels all tentative reservations, keeping the order that they have left.
     fn forget_looks(&mut self) {
         for (_, places) in &mut self.pvs {
             let mut at = 0;
@@ -343,7 +345,7 @@ impl Allocator<'_> {
         }
     }
 
-    /// Gives each leg as much as the smallest of the places has, and says whether that is anything.
+    /// Allocates to each leg as much as the smallest selected area has. Returns whether anything was allocated.
     fn take(&mut self, seen: Vec<Seen>) -> bool {
         let count = seen.iter().map(|seen| seen.count).min().unwrap_or(0).min(self.needed());
         if count == 0 {
@@ -366,12 +368,12 @@ impl Allocator<'_> {
     }
 }
 
-/// The PVs that an LV begins on.
+/// Returns the PVs on which an LV's legs start.
 fn first_pvs(wanted: &Wanted<'_>) -> Vec<usize> {
     wanted.before.iter().flatten().map(|trail| trail.first).collect()
 }
 
-/// Takes `needed` of a place for a look, and gives the one to look at next.
+/// Tentatively reserves `needed` extents of an area, and returns the index of the next area to examine.
 fn look(places: &mut Vec<Free>, at: usize, needed: u32) -> usize {
     let place = &mut places[at];
     place.left -= place.left.min(needed);
@@ -382,7 +384,7 @@ fn look(places: &mut Vec<Free>, at: usize, needed: u32) -> usize {
     1 + insert(places, place, place.left)
 }
 
-/// Where the legs of an LV are.
+/// Returns the locations of an LV's legs.
 pub(crate) fn trails(group: &VolumeGroup, lv: &LogicalVolume) -> Option<Vec<Trail>> {
     let (first, last) = (lv.segments.first()?, lv.segments.last()?);
     if let SegmentKind::Raid(raid) = &last.kind {
@@ -394,7 +396,7 @@ pub(crate) fn trails(group: &VolumeGroup, lv: &LogicalVolume) -> Option<Vec<Trai
     let (first, last) = (first.parts(), last.parts());
     let trail = |(leg, part): (usize, &Part)| {
         let (pv_of_end, extent) = pv(part)?;
-        // Where the LV began with fewer legs, there is no PV for the others to cling to.
+        // If the LV started with fewer legs, the other legs have no PV to cling to.
         let first = first.get(leg).map_or(Some(usize::MAX), |part| pv(part).map(|(pv, _)| pv))?;
         Some(Trail { first, end: (pv_of_end, extent + count) })
     };

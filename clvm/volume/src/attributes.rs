@@ -1,4 +1,4 @@
-//! The letters that `lvs`, `vgs` and `pvs` show, and that programs read by their place.
+//! The attribute strings that `lvs`, `vgs` and `pvs` show. Programs read their letters by position.
 
 use std::collections::HashMap;
 
@@ -6,32 +6,32 @@ use clvm_metadata::text::{Entry, Item, Value};
 use clvm_metadata::vg::{Allocation, Flags, Part, PhysicalVolume, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-/// What a running machine knows of an LV, and the group does not.
+/// The runtime state of an LV, which is not in the VG metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct State {
     /// `a` active, `s` suspended, `I` an invalid snapshot, `-` inactive, `X` unknown.
     pub state: char,
-    /// `o` open, `-` not, `X` unknown.
+    /// `o` open, `-` not open, `X` unknown.
     pub open: char,
-    /// An image has all data of its raid or mirror.
+    /// Whether an image has all the data of its raid or mirror.
     pub is_in_sync: bool,
-    /// `r` a raid needs a refresh, `D` a pool is out of room, `X` unknown, `-` all is well.
+    /// `r` a raid needs a refresh, `D` a pool is out of space, `X` unknown, `-` healthy.
     pub health: char,
 }
 
 impl State {
-    /// Nobody can tell.
+    /// The state cannot be determined.
     pub const UNKNOWN: State = State { state: 'X', open: 'X', is_in_sync: false, health: 'X' };
-    /// Not in use.
+    /// The LV is inactive.
     pub const INACTIVE: State = State { state: '-', open: '-', is_in_sync: false, health: '-' };
 
-    /// In use, and maybe open.
+    /// Returns the state of an active LV.
     pub fn active(is_open: bool) -> State {
         State { state: 'a', open: if is_open { 'o' } else { '-' }, is_in_sync: true, health: '-' }
     }
 }
 
-/// What an LV is to others. The first ones that hold count.
+/// A role that an LV has for other LVs. Earlier variants take precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Use {
     Origin { is_merging: bool },
@@ -48,7 +48,7 @@ enum Use {
     ThinOrigin,
 }
 
-/// The letters of all LVs of a group.
+/// Computes the attribute strings of a VG's LVs.
 #[derive(Clone, Debug)]
 pub struct Attributes<'g> {
     group: &'g VolumeGroup,
@@ -57,7 +57,7 @@ pub struct Attributes<'g> {
 }
 
 impl<'g> Attributes<'g> {
-    /// Those of a group.
+    /// Indexes the roles of all LVs in a VG.
     pub fn of(group: &'g VolumeGroup) -> Attributes<'g> {
         let mut uses: HashMap<&str, Vec<Use>> = HashMap::new();
         let mut note = |name: &'g str, what: Use| uses.entry(name).or_default().push(what);
@@ -152,7 +152,7 @@ impl<'g> Attributes<'g> {
         };
         let health = match state.health {
             _ if self.partial.contains(&lv.name.as_str()) => 'p',
-            // Of others nothing could be wrong that is not known.
+            // Only a raid can have a health problem that is unknown without its runtime state.
             'X' if !is_raid => '-',
             health => health,
         };
@@ -171,7 +171,7 @@ impl<'g> Attributes<'g> {
         letters.into_iter().collect()
     }
 
-    /// The first letter.
+    /// Returns the first letter, the volume type.
     fn kind(&self, lv: &LogicalVolume, name: &str, state: State) -> char {
         let uses = self.uses(lv);
         let is_synced = !lv.flags.has(&Flags::NOTSYNCED);
@@ -234,7 +234,7 @@ impl<'g> Attributes<'g> {
     }
 }
 
-/// The strings of an entry, with its key.
+/// Returns the string values of an entry, each with the entry's key.
 fn texts<'e>(entry: &'e Entry<'static>) -> Vec<(&'e str, &'e str)> {
     let values = match &entry.item {
         Item::Value(value) => std::slice::from_ref(value),
@@ -274,7 +274,7 @@ pub fn group(group: &VolumeGroup) -> String {
     letters.into_iter().collect()
 }
 
-/// `pv_attr` of a PV that is in a group: three letters.
+/// `pv_attr` of a PV that is in a VG: three letters.
 pub fn pv(pv: &PhysicalVolume) -> String {
     let letters = [
         if pv.flags.has(&Flags::ALLOCATABLE) { 'a' } else { 'u' },

@@ -1,4 +1,4 @@
-//! The extents that a command may take, as its arguments name them.
+//! The extents that a command may allocate, as its arguments specify.
 //!
 //! ```text
 //!   /dev/sdb           all of a PV
@@ -15,27 +15,27 @@ use clvm_metadata::vg::Flags;
 use crate::Refusal;
 use crate::space::Space;
 
-/// See the module.
+/// The PVs and extent ranges that are available for an allocation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Choice {
-    /// By their place in the group, each with the ranges that may be used. The order counts.
+    /// The PV indices, each with its usable ranges. The order is significant.
     pub(crate) pvs: Vec<(usize, Vec<Range<u32>>)>,
-    /// See [`Choice::with_sites`].
+    /// The tags that define sites. See [`Choice::with_sites`].
     pub(crate) sites: Vec<String>,
 }
 
 impl Choice {
-    /// All PVs that take new extents.
+    /// Selects all allocatable PVs.
     pub fn all(group: &VolumeGroup) -> Choice {
         let all = group.pvs.iter().enumerate().filter(|(_, pv)| is_allocatable(&pv.flags));
         let pvs = all.map(|(at, pv)| (at, std::iter::once(0..pv.pe_count).collect())).collect();
         Choice { pvs, sites: Vec::new() }
     }
 
-    /// What arguments say; all PVs if there are none.
+    /// Parses PV arguments. No arguments select all PVs.
     ///
     /// # Errors
-    /// One of them names no PV of the group, or no extents of it.
+    /// An argument names no PV of the VG, or no valid extents of it.
     pub fn parse(group: &VolumeGroup, arguments: &[&str]) -> Result<Choice, Refusal> {
         if arguments.is_empty() {
             return Ok(Choice::all(group));
@@ -50,7 +50,7 @@ impl Choice {
                 }
                 continue;
             }
-            // A path may have a colon, too: the longest one that is a PV counts.
+            // A path may contain colons too, so use the longest prefix that names a PV.
             let ends = argument.match_indices(':').map(|(at, _)| at).chain([argument.len()]);
             let named = ends.rev().find_map(|end| {
                 let at = group.pvs.iter().position(|pv| pv.device == argument[..end])?;
@@ -87,35 +87,36 @@ impl Choice {
         Ok(())
     }
 
-    /// The same where PVs with one of these tags in common count as one place: `allocation/cling_tag_list`, in which `@*` is any tag.
+    /// Treats PVs that share one of these tags as one site. The tags come from `allocation/cling_tag_list`, in which `@*` means
+    /// any tag.
     #[must_use]
     pub fn with_sites(mut self, tags: &[String]) -> Choice {
         self.sites = tags.iter().filter_map(|tag| tag.strip_prefix('@')).map(str::to_owned).collect();
         self
     }
 
-    /// Whether two PVs are at one place.
+    /// Whether two PVs are at the same site.
     pub(crate) fn is_same_site(&self, group: &VolumeGroup, one: usize, other: usize) -> bool {
         let Some((one, other)) = group.pvs.get(one).zip(group.pvs.get(other)) else { return false };
         let counts = |tag: &String| self.sites.iter().any(|site| site == "*" || site == tag);
         one.tags.iter().any(|tag| other.tags.contains(tag) && counts(tag))
     }
 
-    /// The same on some PVs alone.
+    /// Restricts the selection to these PVs.
     #[must_use]
     pub fn only(mut self, pvs: &[usize]) -> Choice {
         self.pvs.retain(|(pv, _)| pvs.contains(pv));
         self
     }
 
-    /// The same without some PVs.
+    /// Removes these PVs from the selection.
     #[must_use]
     pub fn without(mut self, pvs: &[usize]) -> Choice {
         self.pvs.retain(|(pv, _)| !pvs.contains(pv));
         self
     }
 
-    /// The same without some extents of one PV.
+    /// Removes some extents of one PV from the selection.
     #[must_use]
     pub fn without_extents(mut self, pv: usize, excluded: &[Range<u32>]) -> Choice {
         for (_, ranges) in self.pvs.iter_mut().filter(|(at, _)| *at == pv) {
@@ -130,7 +131,7 @@ impl Choice {
         self
     }
 
-    /// Free extents that it names.
+    /// Returns the number of free extents in the selection.
     pub fn free(&self, space: &Space) -> u64 {
         let ranges = self.pvs.iter().flat_map(|(pv, ranges)| ranges.iter().map(move |range| (*pv, range)));
         let free = ranges.flat_map(|(pv, range)| space.free(pv, range.clone()));

@@ -1,4 +1,4 @@
-//! LVs that become others: images that come and go, and snapshots that go back to their origin.
+//! LV conversions: adding and removing raid1 images, and merging snapshots into their origins.
 
 use clvm_metadata::vg::{Flags, Raid, RaidLeg, Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
@@ -9,10 +9,10 @@ use crate::occasion::{done, next, next_of_partial};
 use crate::space::for_each_pv;
 use crate::{Change, Occasion, Refusal};
 
-/// `lvconvert -m1`: another image of a linear LV or of a raid1, on PVs that have none yet. It is to be filled from the others.
+/// `lvconvert -m1`: adds an image to a linear LV or a raid1, on PVs that hold no image yet. The new image is marked for rebuild.
 ///
 /// # Errors
-/// There is no room beside the images that are there, or the LV is of another kind.
+/// No other PV has enough free space, or the LV has another type.
 pub fn add_image(group: &VolumeGroup, name: &str, choice: &Choice, occasion: &mut Occasion<'_>) -> Change {
     add(next(group)?, group, (name, choice), occasion)
 }
@@ -32,17 +32,17 @@ fn add(
             let region_size = region_size_for(group, extents, crate::create::REGION_SIZE);
             let mut raid =
                 Raid { level: "raid1".to_owned(), region_size: Some(region_size), ..Raid::default() };
-            // What is there becomes the first image.
+            // The existing extents become the first image.
             let mut image = occasion.new_lv(format!("{name}_rimage_0"), Flags::READ.with(&Flags::WRITE));
             image.segments.clone_from(&lv.segments);
             let near = Choice::all(group).only(&pvs(group, name));
             let metadata = match metadata(&next, name, 0, extents, region_size, &near, occasion) {
                 Ok(metadata) => metadata,
-                // Its own PV is full.
+                // The image's own PV is full, so put its metadata elsewhere.
                 Err(_) => metadata(&next, name, 0, extents, region_size, &choice, occasion)?,
             };
             raid.legs.push(RaidLeg { metadata: Some(metadata.name.clone()), image: image.name.clone() });
-            // Its extents have one owner at any time.
+            // Take the extents from the LV, so that they never have two owners.
             if let Some(lv) = next.lv_mut(name) {
                 lv.segments.clear();
             }
@@ -86,7 +86,7 @@ fn kind(lv: &LogicalVolume) -> Refusal {
     Refusal::Kind(lv.name.clone(), kind.to_owned())
 }
 
-/// The PVs of an LV and its parts.
+/// Returns the PVs of an LV and its sub-LVs.
 fn pvs(group: &VolumeGroup, name: &str) -> Vec<usize> {
     let (mut pvs, mut rest) = (Vec::new(), vec![name]);
     while let Some(lv) = rest.pop().and_then(|name| group.lv(name)) {
@@ -121,18 +121,18 @@ fn set_segment(group: &mut VolumeGroup, name: &str, extents: u32, raid: Raid) {
     }
 }
 
-/// Whether an image, or a part of it, is on no disk that is there.
+/// Whether all or part of an image is on a missing PV.
 fn is_lost(group: &VolumeGroup, image: &str) -> bool {
     let pvs = pvs(group, image);
     pvs.is_empty() || pvs.iter().any(|&pv| group.pvs.get(pv).is_none_or(|pv| pv.flags.has(&Flags::MISSING)))
 }
 
-/// Whether an image has all data, as far as the group knows.
+/// Whether an image has all data, according to the VG metadata.
 fn is_whole(group: &VolumeGroup, image: &str) -> bool {
     group.lv(image).is_some_and(|lv| !lv.flags.has(&Flags::REBUILD)) && !is_lost(group, image)
 }
 
-/// The images of a raid1 that do not have all data, by number.
+/// Returns the positions of a raid1's images that do not have all data.
 pub fn broken_images(group: &VolumeGroup, name: &str) -> Vec<usize> {
     match group.lv(name).and_then(|lv| lv.segments.first()).map(|segment| &segment.kind) {
         Some(SegmentKind::Raid(raid)) => {
@@ -143,10 +143,10 @@ pub fn broken_images(group: &VolumeGroup, name: &str) -> Vec<usize> {
     }
 }
 
-/// `lvconvert --repair` of a raid1: images whose PVs are missing are made anew elsewhere. How many there were.
+/// `lvconvert --repair` of a raid1: replaces the images on missing PVs with new ones. Also returns how many were replaced.
 ///
 /// # Errors
-/// No image is left, or there is no room beside those that are.
+/// No intact image is left, or no other PV has enough free space.
 pub fn repair(
     group: &VolumeGroup,
     name: &str,
@@ -166,11 +166,11 @@ pub fn repair(
     Ok((repaired, count))
 }
 
-/// `lvconvert -m0`, or one image less: takes away the one that lies on `pv`, or one that lacks data, or the last one. Of two, the other one
-/// becomes linear.
+/// `lvconvert -m0` or `-m-1`: removes the image on `pv`, or else one that lacks data, or else the last one. If only one image
+/// remains, the LV becomes linear.
 ///
 /// # Errors
-/// The LV is no raid1, or has no image there; or no image would be left that has all data.
+/// The LV is not a raid1 or has no image on `pv`, or no image with all data would remain.
 pub fn remove_image(group: &VolumeGroup, name: &str, pv: Option<usize>) -> Change {
     remove_image_on(group, name, pv.as_slice())
 }
@@ -199,7 +199,7 @@ pub fn images<'g>(group: &'g VolumeGroup, name: &str) -> Vec<&'g str> {
 
 /// Records which images of a running raid hold all data. `current` lists their positions.
 ///
-/// The metadata lags behind the running raid: it learns late that a rebuild has finished, and never that an image has failed.
+/// The metadata lags behind the running raid: it records a finished rebuild late, and never records a failed image.
 pub fn with_current_images(group: &VolumeGroup, name: &str, current: &[usize]) -> VolumeGroup {
     let mut next = group.clone();
     for (at, image) in images(group, name).into_iter().enumerate().filter(|(_, image)| !is_lost(group, image))
@@ -246,10 +246,10 @@ fn take(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: &[usize]) ->
     done(next)
 }
 
-/// An image has all data now.
+/// Records that an image's rebuild has finished.
 ///
 /// # Errors
-/// There is no such LV.
+/// The LV does not exist.
 pub fn image_filled(group: &VolumeGroup, image: &str) -> Change {
     let mut next = next(group)?;
     let no_lv = || Refusal::NoLv(image.to_owned(), group.name.clone());
@@ -257,10 +257,11 @@ pub fn image_filled(group: &VolumeGroup, image: &str) -> Change {
     Ok(next)
 }
 
-/// `lvconvert --merge`: from now on users see the origin as the snapshot has it, and the differences go back there.
+/// `lvconvert --merge`: starts merging a snapshot. From now on, the origin shows the snapshot's contents while the exceptions are
+/// copied back.
 ///
 /// # Errors
-/// It is no snapshot, or another one is being merged.
+/// The LV is not a snapshot, or another snapshot of the origin is being merged.
 pub fn merge_snapshot(group: &VolumeGroup, name: &str) -> Change {
     let mut next = next(group)?;
     let lv = find(group, name)?;
@@ -282,10 +283,10 @@ pub fn merge_snapshot(group: &VolumeGroup, name: &str) -> Change {
     done(next)
 }
 
-/// All differences are back: the snapshot is gone.
+/// Removes a snapshot whose merge has finished.
 ///
 /// # Errors
-/// It is none that is being merged.
+/// The LV is not a merging snapshot.
 pub fn snapshot_merged(group: &VolumeGroup, name: &str) -> Change {
     let mut next = next(group)?;
     match crate::snapshot::of_store(group, name) {

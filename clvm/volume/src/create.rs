@@ -1,4 +1,4 @@
-//! New LVs with extents of their own: linear, striped, and raid1.
+//! Creates LVs that have their own extents: linear, striped and raid1.
 
 use clvm_metadata::vg::{Allocation, Flags, Part, Raid, RaidLeg, Segment, SegmentKind, Striped};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
@@ -9,81 +9,81 @@ use crate::names::{check_tag, name_for};
 use crate::occasion::{done, next};
 use crate::{Amount, Change, Occasion, Refusal, display_size};
 
-/// Stripes of an LV.
+/// The maximum number of stripes of an LV.
 pub const STRIPES_MAX: usize = 128;
-/// Images of a raid1.
+/// The maximum number of images of a raid1.
 pub const IMAGES_MAX: usize = 10;
-/// Sectors of a stripe, at least.
+/// The minimum stripe size, in sectors.
 const STRIPE_SIZE_MIN: u32 = 8;
-/// Of the write-intent bitmap of a raid, in sectors, where nobody says something else.
+/// The default region size of a raid's write-intent bitmap, in sectors.
 pub(crate) const REGION_SIZE: u32 = 4096;
-/// Regions that the bitmap can have.
+/// The maximum number of regions in the bitmap.
 const REGIONS_MAX: u64 = 1 << 21;
 
-/// A type without anything below it: reads give zeroes.
+/// The segment type without storage whose reads return zeroes.
 pub const ZERO: &str = "zero";
-/// The same: reads fail.
+/// The segment type without storage whose reads fail.
 pub const ERROR: &str = "error";
 
-/// How an LV is made.
+/// The layout of a new LV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
-    /// Over several places, each with its share.
+    /// Striped over several areas of equal size.
     Striped {
-        /// So many; 1: linear.
+        /// The number of stripes. 1 means linear.
         stripes: usize,
-        /// In sectors.
+        /// The stripe size in sectors.
         stripe_size: u32,
     },
-    /// The same on several PVs.
+    /// Mirrored on several PVs.
     Raid1 {
-        /// So many, the first one too.
+        /// The number of images, including the first.
         images: usize,
-        /// In sectors; `None`: the usual one.
+        /// The region size in sectors, or `None` for the default.
         region_size: Option<u32>,
-        /// The images are the same already, or nobody cares.
+        /// Skip the initial sync, because the images are already identical or their contents do not matter.
         is_synced: bool,
     },
-    /// Of no PV: [`ZERO`] or [`ERROR`].
+    /// Without any PV: [`ZERO`] or [`ERROR`].
     Virtual(&'static str),
 }
 
 impl Layout {
-    /// One place after the other.
+    /// The linear layout.
     pub const LINEAR: Layout = Layout::Striped { stripes: 1, stripe_size: 0 };
 }
 
-/// What `lvcreate` is asked for.
+/// An `lvcreate` request.
 #[derive(Clone, Debug)]
 pub struct Create<'a> {
-    /// `None`: lvol and a number.
+    /// The name. If `None`, it is `lvol` followed by a number.
     pub name: Option<&'a str>,
-    /// Its size.
+    /// The size.
     pub size: Amount,
-    /// How it is made.
+    /// The layout.
     pub layout: Layout,
-    /// Where.
+    /// The PVs and extents to allocate from.
     pub choice: Choice,
-    /// `None`: as the group has it.
+    /// The allocation policy, or `None` to use the VG's.
     pub allocation: Option<Allocation>,
-    /// In their order.
+    /// The tags, in order.
     pub tags: Vec<String>,
-    /// `-pr`
+    /// Create the LV read-only (`-pr`).
     pub is_read_only: bool,
 }
 
 impl Create<'_> {
-    /// A linear one of that size, anywhere in `group`.
+    /// Returns a request for a linear LV of this size, anywhere in `group`.
     pub fn linear(group: &VolumeGroup, size: Amount) -> Create<'static> {
         let (layout, choice) = (Layout::LINEAR, Choice::all(group));
         Create { name: None, size, layout, choice, allocation: None, tags: Vec::new(), is_read_only: false }
     }
 }
 
-/// Makes an LV.
+/// Creates an LV.
 ///
 /// # Errors
-/// There is no room, or the wish is none that can be granted.
+/// There is not enough free space, or the request is invalid.
 pub fn create(group: &VolumeGroup, wish: &Create<'_>, occasion: &mut Occasion<'_>) -> Change {
     let mut next = next(group)?;
     let name = new_name(group, wish.name)?;
@@ -96,7 +96,7 @@ pub fn create(group: &VolumeGroup, wish: &Create<'_>, occasion: &mut Occasion<'_
     lv.tags.clone_from(&wish.tags);
     match wish.layout {
         Layout::Virtual(kind) => {
-            // As lvm2 has it, although it takes none of them.
+            // Like lvm2, limit a percentage to the free extents, although the LV uses none.
             let free =
                 u32::try_from(Choice::all(group).free(&crate::space::Space::of(group))).unwrap_or(u32::MAX);
             let extents = if wish.size.is_at_most() && free > 0 { extents.min(free) } else { extents };
@@ -124,7 +124,7 @@ pub fn create(group: &VolumeGroup, wish: &Create<'_>, occasion: &mut Occasion<'_
             lv.flags.set(&Flags::NOTSYNCED, is_synced);
             let region_size = region_size_for(group, extents, region_size.unwrap_or(REGION_SIZE));
             let is_at_most = wish.size.is_at_most();
-            // All of the free extents are those of all images.
+            // A percentage of the free extents covers all images together.
             let extents = if is_at_most { extents / images as u32 } else { extents };
             raid1(&mut next, lv, extents, images, region_size, &wish.choice, is_at_most, occasion)?;
         }
@@ -132,7 +132,7 @@ pub fn create(group: &VolumeGroup, wish: &Create<'_>, occasion: &mut Occasion<'_
     done(next)
 }
 
-/// A name for a new LV, if the group takes another one.
+/// Returns the name for a new LV, and checks that the VG allows another LV.
 pub(crate) fn new_name(group: &VolumeGroup, wanted: Option<&str>) -> Result<String, Refusal> {
     let name = name_for(group, wanted)?;
     let visible = group.visible().into_iter().filter(|is_visible| *is_visible).count();
@@ -142,7 +142,7 @@ pub(crate) fn new_name(group: &VolumeGroup, wanted: Option<&str>) -> Result<Stri
     Ok(name)
 }
 
-/// The stripe size, which is an extent at most.
+/// Validates the stripe options, and returns the stripe size, limited to one extent.
 pub(crate) fn check_stripes(
     group: &VolumeGroup,
     choice: &Choice,
@@ -163,7 +163,7 @@ pub(crate) fn check_stripes(
     Ok(stripe_size.min(group.extent_size))
 }
 
-/// Each stripe has the same number of extents.
+/// Rounds the size up, so that each stripe has the same number of extents.
 pub(crate) fn round(
     group: &VolumeGroup,
     extents: u32,
@@ -186,13 +186,13 @@ pub(crate) fn round(
     Ok(rounded)
 }
 
-/// Extents that an LV is to get.
+/// A request to allocate extents for an LV.
 pub(crate) struct Grow<'l> {
     pub lv: &'l LogicalVolume,
-    /// Of the LV.
+    /// The number of LV extents to add.
     pub extents: u32,
     pub legs: usize,
-    /// Each leg has its share, and not all.
+    /// The legs are stripes that share the extents, rather than images that each hold all of them.
     pub is_striped: bool,
     pub is_at_most: bool,
 }
@@ -217,7 +217,7 @@ impl Grow<'_> {
     }
 }
 
-/// Adds striped segments to the end of an LV, and joins those that follow each other on the disks.
+/// Appends striped segments to an LV, and merges those that are contiguous on disk.
 pub(crate) fn append(lv: &mut LogicalVolume, given: Vec<Given>, stripe_size: u32) {
     for Given { count, at } in given {
         let extents = count * u32::try_from(at.len()).unwrap_or(1);
@@ -229,7 +229,7 @@ pub(crate) fn append(lv: &mut LogicalVolume, given: Vec<Given>, stripe_size: u32
     merge(lv);
 }
 
-/// Joins striped segments of which the second one goes on where the first one ends.
+/// Merges adjacent striped segments that are contiguous on disk.
 pub(crate) fn merge(lv: &mut LogicalVolume) {
     let mut merged: Vec<Segment> = Vec::with_capacity(lv.segments.len());
     for segment in lv.segments.drain(..) {
@@ -257,7 +257,7 @@ fn goes_on(first: &Segment, second: &Segment) -> bool {
         && one.stripes.iter().zip(&other.stripes).all(is_next)
 }
 
-/// No larger than the LV, and with no more regions than the bitmap has bits.
+/// Adjusts a region size so that it does not exceed the LV, and the bitmap has a bit for every region.
 pub(crate) fn region_size_for(group: &VolumeGroup, extents: u32, wanted: u32) -> u32 {
     let sectors = u64::from(extents) * u64::from(group.extent_size);
     let mut region = u64::from(wanted.max(1));
@@ -270,14 +270,14 @@ pub(crate) fn region_size_for(group: &VolumeGroup, extents: u32, wanted: u32) ->
     u32::try_from(region).unwrap_or(1 << 31)
 }
 
-/// Extents that the state and the bitmap of an image need.
+/// Returns the number of extents that an image's superblock and bitmap need.
 pub(crate) fn metadata_extents(group: &VolumeGroup, extents: u32, region_size: u32) -> u32 {
     let regions = u64::from(extents) * u64::from(group.extent_size) / u64::from(region_size.max(1));
     let sectors = (2 * 4096 + regions.div_ceil(8)).div_ceil(512);
     u32::try_from(sectors.div_ceil(group.extent_size.into())).unwrap_or(u32::MAX)
 }
 
-/// Adds a raid1 with its images, each behind its metadata.
+/// Adds a raid1 with its images, each placed directly after its metadata.
 #[expect(clippy::too_many_arguments, reason = "all of them are of one wish")]
 fn raid1(
     group: &mut VolumeGroup,
