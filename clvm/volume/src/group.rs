@@ -1,4 +1,4 @@
-//! Groups and their PVs.
+//! Operations on VGs and their PVs.
 
 use clvm_metadata::label::Label;
 use clvm_metadata::vg::{Allocation, Flags, Part, PhysicalVolume, Segment, SegmentKind};
@@ -10,30 +10,30 @@ use crate::remove::{dependents, remove_one};
 use crate::space::{Space, for_each_pv};
 use crate::{Change, Occasion, Refusal, display_size};
 
-/// PVs of a group.
+/// The maximum number of PVs in a VG.
 pub const PVS_MAX: usize = 4096;
-/// 4 MiB, in sectors.
+/// The default extent size, 4 MiB, in sectors.
 pub const EXTENT_SIZE: u32 = 8192;
-/// What extents that are no power of two are a multiple of, in sectors.
+/// An extent size that is not a power of two must be a multiple of this many sectors.
 const EXTENT_SIZE_STEP: u32 = 256;
 
-/// A PV that joins a group, as its label has it.
+/// A PV to add to a VG, as described by its label.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewPv {
-    /// Its name for life.
+    /// The PV's UUID.
     pub uuid: Uuid,
-    /// Its path.
+    /// The device's path.
     pub device: String,
-    /// Sectors of the device.
+    /// The device's size in sectors.
     pub dev_size: u64,
-    /// The first sector that data may have.
+    /// The first sector of the data area.
     pub start: u64,
-    /// The first one after them: that of a second metadata area, or the end of the device.
+    /// The end of the data area in sectors: the start of a second metadata area, or the end of the device.
     pub end: u64,
 }
 
 impl NewPv {
-    /// The one with that label, at that path.
+    /// Describes the PV with this label on this device.
     pub fn of(label: &Label, device: &str) -> NewPv {
         let (area, device) = (label.data_area(), device.to_owned());
         let (start, end) = (area.offset / SECTOR_BYTES, area.end() / SECTOR_BYTES);
@@ -41,27 +41,27 @@ impl NewPv {
     }
 }
 
-/// What `vgcreate` is asked for.
+/// A `vgcreate` request.
 #[derive(Clone, Debug)]
 pub struct CreateGroup<'a> {
-    /// Its name.
+    /// The VG's name.
     pub name: &'a str,
-    /// In sectors.
+    /// The extent size in sectors.
     pub extent_size: u32,
-    /// LVs that it may have; 0: any number.
+    /// The maximum number of LVs, or 0 for no limit.
     pub max_lv: u32,
-    /// PVs that it may have; 0: any number.
+    /// The maximum number of PVs, or 0 for no limit.
     pub max_pv: u32,
-    /// `None`: normal.
+    /// The allocation policy. `None` means `normal`.
     pub allocation: Option<Allocation>,
-    /// In their order.
+    /// The tags, in order.
     pub tags: Vec<String>,
-    /// clvmd locks it: `-cy`.
+    /// Create a clustered VG with clvmd's locking (`-cy`).
     pub is_clustered: bool,
 }
 
 impl<'a> CreateGroup<'a> {
-    /// One of that name, and all else as usual.
+    /// Returns a request for a VG with this name and default settings.
     pub fn new(name: &'a str) -> CreateGroup<'a> {
         let (allocation, tags) = (None, Vec::new());
         CreateGroup {
@@ -76,10 +76,10 @@ impl<'a> CreateGroup<'a> {
     }
 }
 
-/// `vgcreate`
+/// `vgcreate`: creates a VG.
 ///
 /// # Errors
-/// The name is none, or a PV cannot be in the group.
+/// The name is invalid, or a PV cannot be added.
 pub fn create_group(wish: &CreateGroup<'_>, pvs: &[NewPv], occasion: &mut Occasion<'_>) -> Change {
     clvm_metadata::vg::check_name(wish.name).map_err(|_| Refusal::GroupName(wish.name.to_owned()))?;
     wish.tags.iter().try_for_each(|tag| check_tag(tag))?;
@@ -119,10 +119,10 @@ pub fn create_group(wish: &CreateGroup<'_>, pvs: &[NewPv], occasion: &mut Occasi
     done(group)
 }
 
-/// `vgextend`
+/// `vgextend`: adds PVs to a VG.
 ///
 /// # Errors
-/// A PV is there already, or has no room for an extent.
+/// A PV is already in the VG, or is too small for one extent.
 pub fn extend_group(group: &VolumeGroup, pvs: &[NewPv]) -> Change {
     let mut next = next_of_partial(group)?;
     check_resizeable(group)?;
@@ -164,13 +164,13 @@ fn add(group: &mut VolumeGroup, pv: &NewPv) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The place of a PV, by its path or its UUID.
+/// Returns the index of a PV, given its path or its UUID.
 fn find(group: &VolumeGroup, pv: &str) -> Result<usize, Refusal> {
     let found = group.pvs.iter().position(|other| other.device == pv || other.uuid.to_string() == pv);
     found.ok_or_else(|| Refusal::NoPv(pv.to_owned(), group.name.clone()))
 }
 
-/// Takes PVs out of a group, of which no extent is in use; the places of the others change.
+/// Removes PVs without allocated extents from a VG, and renumbers the references to the others.
 fn take_out(group: &mut VolumeGroup, gone: &[usize]) {
     let moved = |pv: usize| pv - gone.iter().filter(|gone| **gone < pv).count();
     for part in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments).flat_map(Segment::parts_mut) {
@@ -182,10 +182,10 @@ fn take_out(group: &mut VolumeGroup, gone: &[usize]) {
     group.pvs.retain(|_| !at.next().is_some_and(|at| gone.contains(&at)));
 }
 
-/// `vgreduce VG PV`
+/// `vgreduce VG PV`: removes a PV from a VG.
 ///
 /// # Errors
-/// LVs have extents there, or it is the last one.
+/// The PV has allocated extents, or is the last one.
 pub fn reduce_group(group: &VolumeGroup, pv: &str) -> Change {
     let mut next = next(group)?;
     check_resizeable(group)?;
@@ -202,7 +202,7 @@ pub fn reduce_group(group: &VolumeGroup, pv: &str) -> Change {
     done(next)
 }
 
-/// Whether the places of PVs can change: a type that nobody knows may have some in it.
+/// Checks that the PVs can be renumbered. A segment of an unrecognized type may refer to them by index.
 fn check_sure(group: &VolumeGroup) -> Result<(), Refusal> {
     let has_pvs = |segment: &Segment| {
         let mut has_any = false;
@@ -213,7 +213,7 @@ fn check_sure(group: &VolumeGroup) -> Result<(), Refusal> {
     if is_sure { Ok(()) } else { Err(Refusal::Unknown(group.name.clone())) }
 }
 
-/// The LVs that lie on PVs that are away, those with others on them last.
+/// Returns the LVs that depend on missing PVs. Each LV follows the ones that it is stacked on.
 pub fn partial(group: &VolumeGroup) -> Vec<&LogicalVolume> {
     let is_missing = |pv: usize| group.pvs.get(pv).is_some_and(|pv| pv.flags.has(&Flags::MISSING));
     let mut partial: Vec<&LogicalVolume> = Vec::new();
@@ -234,8 +234,8 @@ pub fn partial(group: &VolumeGroup) -> Vec<&LogicalVolume> {
     }
 }
 
-/// `vgreduce --removemissing`: takes out the PVs that are away (flag MISSING). Where LVs have data there, it is refused, and the LVs
-/// stay for the day on which the PV comes back; by force they go, but for raids that have another image.
+/// `vgreduce --removemissing`: removes the PVs that have the MISSING flag. If LVs have data on them, the change is refused, which
+/// preserves the LVs in case the PVs return. With `is_forced`, those LVs are removed, except for raids that have another image.
 ///
 /// # Errors
 /// LVs have data on the missing PVs, or no PV would be left.
@@ -277,7 +277,8 @@ pub fn remove_missing(group: &VolumeGroup, is_forced: bool) -> Change {
     done(next)
 }
 
-/// The volumes among `partial` that have lost data. A raid1 with one intact image has not, and neither has what is built on it.
+/// Returns the volumes among `partial` that have lost data. A raid1 with one intact image has not, and neither has a volume
+/// stacked on it.
 fn unreadable<'g>(group: &VolumeGroup, partial: &[&'g LogicalVolume]) -> Vec<&'g str> {
     let is_missing = |pv: usize| group.pvs.get(pv).is_some_and(|pv| pv.flags.has(&Flags::MISSING));
     let mut lost: Vec<&str> = Vec::new();
@@ -301,7 +302,7 @@ fn unreadable<'g>(group: &VolumeGroup, partial: &[&'g LogicalVolume]) -> Vec<&'g
     }
 }
 
-/// Whether another LV has it as a part: it goes with that one.
+/// Whether an LV is a sub-LV of another, and so is removed along with it.
 fn is_part(group: &VolumeGroup, name: &str) -> bool {
     let mut found = false;
     for segment in group.lvs.iter().flat_map(|lv| &lv.segments) {
@@ -312,36 +313,37 @@ fn is_part(group: &VolumeGroup, name: &str) -> bool {
     found
 }
 
-/// An image of a raid is not there any more. It stays as an error, so that the raid knows that it lacks one, and can be repaired.
+/// Replaces a lost raid image with an error segment, so that the raid still records the missing image and can be repaired.
 fn lose(group: &mut VolumeGroup, name: &str) {
     let Some(lv) = group.lv_mut(name) else { return };
     let extents = lv.extents();
     lv.segments = vec![Segment::new(0, extents, SegmentKind::Other("error".to_owned()))];
 }
 
-/// Refuses a change that needs all PVs. Tags, owners and new PVs do not: they are what a takeover or a repair begins with.
+/// Refuses a change that needs all PVs. Changing tags or the owner and adding PVs do not, because a takeover or a repair starts
+/// with those.
 ///
 /// # Errors
-/// One is missing.
+/// A PV is missing.
 pub fn check_whole(group: &VolumeGroup) -> Result<(), Refusal> {
     let missing = group.pvs.iter().find(|pv| pv.flags.has(&Flags::MISSING));
     missing.map_or(Ok(()), |pv| Err(Refusal::Missing(group.name.clone(), pv.uuid)))
 }
 
-/// `vgchange --addtag` and `--deltag`
+/// `vgchange --addtag` and `--deltag`: changes a VG's tags.
 ///
 /// # Errors
-/// It is no tag.
+/// A tag is invalid.
 pub fn tag_group(group: &VolumeGroup, add: &[&str], remove: &[&str]) -> Change {
     let mut next = next_of_partial(group)?;
     change_tags(&mut next.tags, add, remove)?;
     Ok(next)
 }
 
-/// The same of an LV: `lvchange`.
+/// `lvchange --addtag` and `--deltag`: changes an LV's tags.
 ///
 /// # Errors
-/// It is no tag, or there is no such LV.
+/// A tag is invalid, or the LV does not exist.
 pub fn tag_lv(group: &VolumeGroup, name: &str, add: &[&str], remove: &[&str]) -> Change {
     let mut next = next_of_partial(group)?;
     let lv = next.lv_mut(name).ok_or_else(|| Refusal::NoLv(name.to_owned(), group.name.clone()))?;
@@ -349,10 +351,10 @@ pub fn tag_lv(group: &VolumeGroup, name: &str, add: &[&str], remove: &[&str]) ->
     Ok(next)
 }
 
-/// The same of a PV: `pvchange`.
+/// `pvchange --addtag` and `--deltag`: changes a PV's tags.
 ///
 /// # Errors
-/// It is no tag, or there is no such PV.
+/// A tag is invalid, or the PV does not exist.
 pub fn tag_pv(group: &VolumeGroup, pv: &str, add: &[&str], remove: &[&str]) -> Change {
     let mut next = next(group)?;
     let at = find(group, pv)?;
@@ -371,10 +373,10 @@ fn change_tags(tags: &mut Vec<String>, add: &[&str], remove: &[&str]) -> Result<
     Ok(())
 }
 
-/// `vgextend --restoremissing`: a PV that was away is back, and its data are as they were.
+/// `vgextend --restoremissing`: clears the MISSING flag of a PV that has returned with its data intact.
 ///
 /// # Errors
-/// There is no such PV.
+/// The PV does not exist.
 pub fn restore(group: &VolumeGroup, pv: &str) -> Change {
     let mut next = next_of_partial(group)?;
     let at = find(group, pv)?;
@@ -382,10 +384,10 @@ pub fn restore(group: &VolumeGroup, pv: &str) -> Change {
     Ok(next)
 }
 
-/// `vgchange --systemid`: the one machine that may use the group, or any.
+/// `vgchange --systemid`: sets the only host that may use the VG. `None` allows any host.
 ///
 /// # Errors
-/// The group cannot be changed, or several machines use it.
+/// The VG cannot be changed, or is shared.
 pub fn set_system_id(group: &VolumeGroup, system_id: Option<&str>) -> Change {
     let mut next = next_of_partial(group)?;
     if system_id.is_some() && group.is_shared() {
@@ -395,11 +397,11 @@ pub fn set_system_id(group: &VolumeGroup, system_id: Option<&str>) -> Change {
     Ok(next)
 }
 
-/// `vgchange --locktype`: who locks the group, `dlm` with `1.0.0:` and the name of the cluster, or nobody. A group that nodes share belongs to
-/// none of them.
+/// `vgchange --locktype`: sets the lock type and its arguments, or clears both. For `dlm`, the arguments are `1.0.0:` followed by
+/// the cluster's name. A shared VG loses its system ID.
 ///
 /// # Errors
-/// The group cannot be changed.
+/// The VG cannot be changed.
 pub fn set_lock(group: &VolumeGroup, lock: Option<(&str, &str)>) -> Change {
     let mut next = next(group)?;
     (next.lock_type, next.lock_args) = lock.map(|(kind, args)| (kind.to_owned(), args.to_owned())).unzip();
@@ -413,20 +415,20 @@ fn without_owner(mut next: VolumeGroup) -> VolumeGroup {
     next
 }
 
-/// `vgchange -cy` and `-cn`: whether the nodes of a cluster share the group.
+/// `vgchange -cy` and `-cn`: sets whether the nodes of a cluster share the VG.
 ///
 /// # Errors
-/// The group cannot be changed.
+/// The VG cannot be changed.
 pub fn set_clustered(group: &VolumeGroup, is_clustered: bool) -> Change {
     let mut next = next(group)?;
     next.flags.set(&Flags::CLUSTERED, is_clustered);
     Ok(without_owner(next))
 }
 
-/// `vgchange --alloc`
+/// `vgchange --alloc`: sets the VG's allocation policy.
 ///
 /// # Errors
-/// A group has a policy of its own.
+/// The policy is `inherit`, which is invalid for a VG, or is already set.
 pub fn set_allocation(group: &VolumeGroup, policy: Allocation) -> Change {
     let mut next = next(group)?;
     if policy == Allocation::Inherit {
@@ -439,10 +441,10 @@ pub fn set_allocation(group: &VolumeGroup, policy: Allocation) -> Change {
     Ok(next)
 }
 
-/// `pvchange -x`: whether new extents may go there.
+/// `pvchange -x`: sets whether new extents may be allocated on a PV.
 ///
 /// # Errors
-/// There is no such PV.
+/// The PV does not exist.
 pub fn allow(group: &VolumeGroup, pv: &str, is_allocatable: bool) -> Change {
     let mut next = next(group)?;
     let at = find(group, pv)?;
@@ -450,7 +452,7 @@ pub fn allow(group: &VolumeGroup, pv: &str, is_allocatable: bool) -> Change {
     Ok(next)
 }
 
-/// `pvresize`: the device has another size, or is to be used up to there, in sectors.
+/// `pvresize`: sets a PV's device size and the end of its data area, both in sectors.
 ///
 /// # Errors
 /// Extents beyond the new end are in use.
@@ -473,10 +475,10 @@ pub fn resize_pv(group: &VolumeGroup, pv: &str, dev_size: u64, end: u64) -> Chan
     done(next)
 }
 
-/// Whether `vgremove` may take the group away: the metadata areas are wiped then.
+/// Checks that `vgremove` may remove the VG, which it does by wiping the metadata areas.
 ///
 /// # Errors
-/// It has LVs that users see.
+/// The VG has visible LVs.
 pub fn check_removable(group: &VolumeGroup) -> Result<(), Refusal> {
     next(group)?;
     match group.visible().into_iter().filter(|is_visible| *is_visible).count() {

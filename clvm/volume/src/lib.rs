@@ -1,24 +1,26 @@
-//! Volume groups as pure functions: from a group and a wish to the next group, or a refusal in the words of lvm2.
+//! Volume group operations as pure functions. Each takes a VG and a request, and returns the changed VG or a refusal with lvm2's
+//! message.
 //!
 //! ```text
 //!   &VolumeGroup, wish, Occasion ─▶ next VolumeGroup (seqno + 1)   ─▶ clvm_metadata::commit
 //!                                └▶ Refusal
 //! ```
 //!
-//! | part | what it is |
+//! | module | purpose |
 //! |---|---|
-//! | [`group`] | groups and their PVs: made, extended, reduced, renamed, tagged; PVs that are missing |
-//! | [`create`], [`snapshot`], [`thin`] | new LVs |
-//! | [`resize`], [`remove`], [`rename`] | what happens to them |
-//! | [`convert`] | mirrors that come and go, snapshots that are merged |
-//! | [`relocate`] | extents that move while they are in use |
-//! | [`space`], [`choice`], [`allocate`] | free extents, those that a command may take, and which of them it takes |
+//! | [`group`] | creating, extending, reducing, renaming and tagging VGs; missing PVs |
+//! | [`create`], [`snapshot`], [`thin`] | creating LVs |
+//! | [`resize`], [`remove`], [`rename`] | changing and removing LVs |
+//! | [`convert`] | adding and removing mirror images, merging snapshots |
+//! | [`relocate`] | moving extents while they are in use |
+//! | [`space`], [`choice`], [`allocate`] | free extents, those that a command may use, and the allocator |
 //! | [`unsupported`] | segment types that are read but not operated on |
-//! | [`mapping`] | what an active LV is made of |
-//! | [`attributes`] | the letters of `lvs`, `vgs` and `pvs` |
+//! | [`mapping`] | the mapping table of an active LV |
+//! | [`attributes`] | the attribute strings of `lvs`, `vgs` and `pvs` |
 //!
-//! No function here knows whether an LV is active, or reads a device: who calls checks that, and gives what is random and what time it
-//! is as an [`Occasion`]. Extents go where lvm2 puts them, so that people find what they know, and a test can compare.
+//! No function here reads a device or knows whether an LV is active. The caller checks that, and supplies randomness and the time
+//! as an [`Occasion`]. Extents are allocated where lvm2 would put them, so that users get familiar layouts and a test can compare
+//! the two.
 
 pub mod allocate;
 pub mod attributes;
@@ -48,5 +50,5 @@ pub use occasion::Occasion;
 pub use refusal::Refusal;
 pub use sizes::{Amount, display_size};
 
-/// What comes of a wish.
+/// The result of an operation: the changed VG, or a refusal.
 pub type Change = Result<clvm_metadata::VolumeGroup, Refusal>;

@@ -1,95 +1,95 @@
-//! What an active LV is made of.
+//! The mapping of an active LV.
 //!
-//! Each LV is a table of parts that follow each other, as device-mapper has it. A part lies on PVs or on other LVs, which have tables of
-//! their own. Snapshots stand beside that: see [`Volume::role`].
+//! As in device-mapper, each LV is a table of consecutive segments. A segment maps to PVs or to other LVs, which have their own
+//! tables. Snapshots are handled outside the table: see [`Volume::role`].
 
 use clvm_metadata::vg::{Part, Raid, SegmentKind, Snapshot, Thin, ThinPool};
 use clvm_metadata::{Uuid, VolumeGroup};
 
 use crate::Refusal;
 
-/// An LV as it is to be activated.
+/// The description from which an LV is activated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Volume {
-    /// In order, without gaps.
+    /// The segments, in order and without gaps.
     pub table: Vec<Mapped>,
-    /// What reads and writes have to go through beside the table.
+    /// The snapshot layer that I/O passes through in addition to the table.
     pub role: Role,
 }
 
-/// See [`Volume`].
+/// The role of a [`Volume`] in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Nothing else.
+    /// The volume is neither a snapshot nor an origin.
     Plain,
-    /// Before a block is overwritten, each of these stores gets the old one.
+    /// An origin. Before a block is overwritten, its old contents are copied to each of these snapshots' stores.
     Origin(Vec<Snapshot>),
-    /// The table is the store: users see the origin with the differences in it.
+    /// A snapshot. The table maps its store, and users see the origin overlaid with the store's exceptions.
     Store(Snapshot),
 }
 
-/// Sectors of an LV that are made alike.
+/// A range of an LV's sectors with one mapping.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mapped {
-    /// The first one.
+    /// The first sector.
     pub start: u64,
-    /// So many.
+    /// The number of sectors.
     pub sectors: u64,
-    /// How.
+    /// The mapping.
     pub target: Target,
 }
 
-/// Where sectors begin.
+/// The start of an area on a PV or LV.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum On {
-    /// On a device.
+    /// On a PV.
     Pv {
-        /// Which one.
+        /// The PV's UUID.
         uuid: Uuid,
-        /// Of the device.
+        /// The sector on the device.
         sector: u64,
     },
     /// On another LV.
     Lv {
-        /// Its name.
+        /// The LV's name.
         name: String,
-        /// Of that LV.
+        /// The sector on that LV.
         sector: u64,
     },
 }
 
-/// See [`Mapped`].
+/// The mapping of a [`Mapped`] range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// One after the other.
+    /// Contiguous on one area.
     Linear(On),
-    /// In turns, of so many sectors each.
+    /// Striped over several areas, with this stripe size in sectors.
     Striped(u32, Vec<On>),
-    /// The same on all. Without a log, a copy begins anew after each activation; the first one has the data.
+    /// Mirrored on all images. Without a log, each activation restarts the copy from the first image.
     Mirror {
-        /// In sectors.
+        /// The region size in sectors.
         region_size: u32,
-        /// An LV.
+        /// The name of the LV that holds the log.
         log: Option<String>,
-        /// Where.
+        /// The start of each image.
         images: Vec<On>,
     },
-    /// By LVs, with states of their own on the disks.
+    /// A raid of sub-LVs, which keep their own state on disk.
     Raid(Raid),
-    /// Chunks for thin volumes.
+    /// A pool of chunks for thin volumes.
     ThinPool(ThinPool),
-    /// Of a pool.
+    /// A thin volume in a pool.
     Thin(Thin),
     /// Reads and writes fail.
     Error,
-    /// Zeroes; what is written is gone.
+    /// Reads return zeroes, and writes are discarded.
     Zero,
 }
 
-/// What an LV is made of.
+/// Returns the mapping of an LV.
 ///
 /// # Errors
-/// There is no such LV, it is one that is never active, or of a type that nobody knows here.
+/// The LV does not exist, is never active, or has an unrecognized type.
 pub fn volume(group: &VolumeGroup, name: &str) -> Result<Volume, Refusal> {
     let lv = group.lv(name).ok_or_else(|| Refusal::NoLv(name.to_owned(), group.name.clone()))?;
     let sectors = |extents: u32| u64::from(extents) * u64::from(group.extent_size);
@@ -141,7 +141,7 @@ pub fn volume(group: &VolumeGroup, name: &str) -> Result<Volume, Refusal> {
     Ok(Volume { table, role })
 }
 
-/// The PVs that an LV cannot be without, itself or by what it lies on. One that is missing stops these LVs and no others.
+/// Returns the PVs that an LV needs, directly or through its underlying LVs. A missing PV affects only the LVs that need it.
 pub fn pvs(group: &VolumeGroup, name: &str) -> Vec<Uuid> {
     let (mut pvs, mut seen, mut rest) = (Vec::new(), Vec::new(), vec![name]);
     while let Some(lv) = rest.pop().and_then(|name| group.lv(name)) {

@@ -1,11 +1,11 @@
-//! Names that LVs may have.
+//! The rules for LV names and tags.
 
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{NAME_BYTES_MAX, check_name};
 
 use crate::Refusal;
 
-/// Letters of a tag.
+/// The maximum length of a tag.
 pub const TAG_BYTES_MAX: usize = 1024;
 const PREFIXES: [&str; 2] = ["pvmove", "snapshot"];
 const PARTS: [&str; 17] = [
@@ -13,15 +13,15 @@ const PARTS: [&str; 17] = [
     "_tdata", "_tmeta", "_vdata", "_imeta", "_iorig", "_pmspare", "_vorigin",
 ];
 
-/// Whether only LVs that nobody made by hand have names like this.
+/// Whether a name is reserved for internal LVs.
 pub fn is_reserved(name: &str) -> bool {
     PREFIXES.iter().any(|prefix| name.starts_with(prefix)) || PARTS.iter().any(|part| name.contains(part))
 }
 
-/// Whether a user may give an LV that name.
+/// Checks that a user may give an LV this name.
 ///
 /// # Errors
-/// It is none, or it is reserved.
+/// The name is invalid or reserved.
 pub fn check_lv_name(name: &str) -> Result<(), Refusal> {
     if name.len() > NAME_BYTES_MAX {
         return Err(Refusal::NameLength(name.to_owned()));
@@ -36,14 +36,14 @@ pub fn check_lv_name(name: &str) -> Result<(), Refusal> {
     }
 }
 
-/// Whether something may have that tag.
+/// Checks that a tag is valid.
 pub(crate) fn check_tag(tag: &str) -> Result<(), Refusal> {
     let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"_+.-/=!:&#".contains(&byte);
     let is_good = (1..=TAG_BYTES_MAX).contains(&tag.len()) && tag.bytes().all(is_letter);
     if is_good { Ok(()) } else { Err(Refusal::Tag(tag.to_owned())) }
 }
 
-/// `prefix` with the number after the highest one that is there, also among LVs that were removed and are remembered.
+/// Returns `prefix` followed by the number after the highest one that the VG's LVs use with it.
 pub(crate) fn numbered(group: &VolumeGroup, prefix: &str) -> String {
     let number = |name: &str| {
         let digits = name.strip_prefix(prefix)?;
@@ -59,7 +59,7 @@ pub(crate) fn numbered(group: &VolumeGroup, prefix: &str) -> String {
     format!("{prefix}{next}")
 }
 
-/// The name that a new LV gets.
+/// Validates the requested name of a new LV, or generates one.
 pub(crate) fn name_for(group: &VolumeGroup, wanted: Option<&str>) -> Result<String, Refusal> {
     let Some(name) = wanted else { return Ok(numbered(group, "lvol")) };
     check_lv_name(name)?;

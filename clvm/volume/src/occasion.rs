@@ -1,4 +1,4 @@
-//! When, where and with which random numbers a group is changed.
+//! The context of a VG change: the time, the host and the source of randomness.
 
 use base::Entropy;
 use clvm_metadata::vg::Flags;
@@ -6,20 +6,20 @@ use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 
 use crate::Refusal;
 
-/// See the module.
+/// The inputs from the environment that an operation needs, and the notices that it produces.
 pub struct Occasion<'a> {
-    /// For UUIDs.
+    /// The source of randomness for UUIDs.
     pub entropy: &'a mut dyn Entropy,
-    /// Seconds since 1970.
+    /// Seconds since the Unix epoch.
     pub time: u64,
-    /// The machine's name.
+    /// The host name.
     pub host: &'a str,
-    /// What the user is told, beside that it worked.
+    /// Informational messages for the user.
     pub notices: Vec<String>,
 }
 
 impl<'a> Occasion<'a> {
-    /// One without notices yet.
+    /// Creates a context without notices.
     pub fn new(entropy: &'a mut dyn Entropy, time: u64, host: &'a str) -> Occasion<'a> {
         Occasion { entropy, time, host, notices: Vec::new() }
     }
@@ -28,7 +28,7 @@ impl<'a> Occasion<'a> {
         self.notices.push(notice);
     }
 
-    /// An LV without extents that was made now.
+    /// Creates an LV without extents, with a new UUID and this time and host.
     pub(crate) fn new_lv(&mut self, name: String, flags: Flags) -> LogicalVolume {
         let mut lv = LogicalVolume::new(name, Uuid::random(self.entropy));
         lv.flags = flags;
@@ -37,13 +37,13 @@ impl<'a> Occasion<'a> {
     }
 }
 
-/// The group that follows, if this one may be changed.
+/// Returns a copy of the VG with the next seqno, if the VG may be changed.
 pub(crate) fn next(group: &VolumeGroup) -> Result<VolumeGroup, Refusal> {
     crate::group::check_whole(group)?;
     next_of_partial(group)
 }
 
-/// The same where PVs may be missing.
+/// Like `next`, but allows missing PVs.
 pub(crate) fn next_of_partial(group: &VolumeGroup) -> Result<VolumeGroup, Refusal> {
     if group.flags.has(&Flags::EXPORTED) {
         return Err(Refusal::Exported(group.name.clone()));
@@ -51,7 +51,7 @@ pub(crate) fn next_of_partial(group: &VolumeGroup) -> Result<VolumeGroup, Refusa
     next_of_exported(group)
 }
 
-/// The same where another machine may be about to import it.
+/// Like `next_of_partial`, but also allows an exported VG, which another host may be about to import.
 pub(crate) fn next_of_exported(group: &VolumeGroup) -> Result<VolumeGroup, Refusal> {
     if !group.flags.has(&Flags::WRITE) {
         return Err(Refusal::ReadOnly(group.name.clone()));
@@ -61,7 +61,7 @@ pub(crate) fn next_of_exported(group: &VolumeGroup) -> Result<VolumeGroup, Refus
     Ok(next)
 }
 
-/// A group that was changed, if it can be. LVs stand in the order in which they are written and read again.
+/// Validates a changed VG, and sorts its LVs into the order in which they are written and read back.
 pub(crate) fn done(mut group: VolumeGroup) -> crate::Change {
     group.put_in_order();
     group.check()?;

@@ -1,4 +1,4 @@
-//! LVs that grow before they are full: pools, and stores of snapshots.
+//! The autoextend policy, which grows thin pools and snapshot stores before they fill up.
 
 use clvm_metadata::VolumeGroup;
 
@@ -9,9 +9,9 @@ use crate::{Amount, Change, Occasion};
 /// `activation/thin_pool_autoextend_*`, or `snapshot_autoextend_*`, in percent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// An LV that is fuller grows; 100: none does.
+    /// An LV that is fuller than this is extended. 100 disables the policy.
     pub threshold: u32,
-    /// By so much of its size.
+    /// How much an LV grows, as a percentage of its size.
     pub percent: u32,
 }
 
@@ -22,18 +22,18 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// Whether anything grows.
+    /// Whether the policy is enabled.
     pub fn is_on(self) -> bool {
         self.threshold < 100 && self.percent > 0
     }
 
-    /// The size that an LV of so many extents is to have, by how full it is, in hundredths of a percent. None: it is large enough.
+    /// Returns the new size of an LV of `extents` whose usage is `full` hundredths of a percent, or `None` if it is large enough.
     pub fn size(self, extents: u32, full: u32) -> Option<u32> {
         let (threshold, percent) = (u64::from(self.threshold), u64::from(self.percent));
         if !self.is_on() || u64::from(full) <= threshold * 100 || extents == 0 {
             return None;
         }
-        // As often as it takes to be below the limit again.
+        // Apply the increment until the usage is below the threshold again.
         let (mut new, used) = (u64::from(extents), u64::from(extents) * u64::from(full));
         while used > new * threshold.max(1) * 100 {
             new += (new * percent).div_ceil(100).max(1);
@@ -42,10 +42,10 @@ impl Policy {
     }
 }
 
-/// Gives an LV that size.
+/// Extends an LV to this size.
 ///
 /// # Errors
-/// There is no room.
+/// There is not enough free space.
 pub fn grow(
     group: &VolumeGroup,
     name: &str,

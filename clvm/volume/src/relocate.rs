@@ -1,4 +1,4 @@
-//! `pvmove`: extents that go to other PVs while their LVs are in use.
+//! `pvmove`: moves extents to other PVs while their LVs are in use.
 //!
 //! ```text
 //!   begin:  lv ─▶ pv0            becomes  lv ─▶ pvmove0 ─▶ { pv0, pv1 }, mirrors that copy
@@ -7,9 +7,9 @@
 //!   abort:                                lv ─▶ pv1 where a piece was moved, pv0 elsewhere
 //! ```
 //!
-//! Each of them is one commit; between them a mirror writes to both, so that either end is right at any moment. After a crash the group
-//! says what was under way ([`moves`]), and copying begins anew with the first piece that was not moved. lvm2 takes up what is begun
-//! here, and the reverse.
+//! Each step is one commit. Between commits, a mirror writes to both the source and the destination, so that either outcome is
+//! correct at any moment. After a crash, the metadata shows which moves were in progress ([`moves`]), and copying restarts at the
+//! first piece that was not moved. lvm2 can continue a move that Plinth started, and vice versa.
 
 use std::ops::Range;
 
@@ -23,38 +23,38 @@ use crate::names::numbered;
 use crate::occasion::{done, next, next_of_partial};
 use crate::{Change, Occasion, Refusal};
 
-/// Regions that are copied at a time, in sectors, where extents are no smaller.
+/// The region size of a move in sectors, unless the extents are smaller.
 const REGION_SIZE_MAX: u32 = 4096;
 
-/// What `pvmove` is asked for.
+/// A `pvmove` request.
 #[derive(Clone, Debug)]
 pub struct Relocate<'a> {
-    /// The PV, by its place, and the extents that leave it.
+    /// The index of the source PV, and the extents to move.
     pub from: (usize, Vec<Range<u32>>),
-    /// `-n`: only those of that LV and its parts.
+    /// `-n`: move only the extents of this LV and its sub-LVs.
     pub lv: Option<&'a str>,
-    /// The destinations. The source PV is one only with the policy `anywhere`.
+    /// The destinations. The source PV is a valid destination only with the policy `anywhere`.
     pub choice: Choice,
-    /// `None`: as the group has it.
+    /// The allocation policy, or `None` to use the VG's.
     pub allocation: Option<Allocation>,
 }
 
-/// A move that goes on.
+/// A move in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Move {
-    /// `pvmove0`
+    /// The name of the move's LV, such as `pvmove0`.
     pub name: String,
-    /// The PV that the extents leave.
+    /// The source PV.
     pub from: Uuid,
-    /// Those they go to.
+    /// The destination PVs.
     pub to: Vec<Uuid>,
-    /// So many.
+    /// The total number of extents to move.
     pub extents: u32,
-    /// Of them, those that are at their new places.
+    /// The number of extents that have been moved.
     pub moved: u32,
 }
 
-/// The moves that go on.
+/// Returns the moves in progress.
 pub fn moves(group: &VolumeGroup) -> Vec<Move> {
     let of_lv = |lv: &LogicalVolume| {
         let image = |number: usize| {
@@ -73,7 +73,8 @@ pub fn moves(group: &VolumeGroup) -> Vec<Move> {
     group.lvs.iter().filter(|lv| lv.flags.has(&Flags::PVMOVE)).filter_map(of_lv).collect()
 }
 
-/// What lvm2 leaves that is stopped between the two commits with which it ends a move: a hidden LV without extents that nothing lies on.
+/// Returns the LV that lvm2 leaves behind if it is interrupted between the two commits that end a move. It is hidden, has no
+/// extents, and is not referenced.
 pub fn leftover(group: &VolumeGroup) -> Option<&str> {
     let is_error = |segment: &Segment| matches!(&segment.kind, SegmentKind::Other(kind) if kind == "error");
     let is_used = |name: &str| {
@@ -91,23 +92,23 @@ pub fn leftover(group: &VolumeGroup) -> Option<&str> {
     group.lvs.iter().find(is_left).map(|lv| lv.name.as_str())
 }
 
-/// The group without its [`leftover`].
+/// Removes the VG's [`leftover`].
 ///
 /// # Errors
-/// The group cannot be changed.
+/// The VG cannot be changed.
 pub fn tidy(group: &VolumeGroup) -> Change {
     let mut next = next_of_partial(group)?;
     next.lvs.retain(|lv| Some(lv.name.as_str()) != leftover(group));
     done(next)
 }
 
-/// Whether extents of an LV or of its parts move: until they are there, it stays as it is.
+/// Whether extents of an LV or of its sub-LVs are being moved. The LV cannot be changed until the move has finished.
 pub fn is_moving(group: &VolumeGroup, name: &str) -> bool {
     let is_locked = |name: &String| group.lv(name).is_some_and(|lv| lv.flags.has(&Flags::LOCKED));
     with_parts(group, name).iter().any(is_locked)
 }
 
-/// Extents of a segment that move.
+/// One stripe or image of a segment that is to be moved.
 struct Piece {
     lv: usize,
     segment: usize,
@@ -116,10 +117,10 @@ struct Piece {
     count: u32,
 }
 
-/// Begins a move.
+/// Starts a move.
 ///
 /// # Errors
-/// There is nothing to move, or no room for it.
+/// There is nothing to move, or not enough free space.
 pub fn begin(group: &VolumeGroup, wish: &Relocate<'_>, occasion: &mut Occasion<'_>) -> Change {
     let mut next = next(group)?;
     let (from, ranges) = &wish.from;
@@ -178,7 +179,7 @@ pub fn begin(group: &VolumeGroup, wish: &Relocate<'_>, occasion: &mut Occasion<'
     done(next)
 }
 
-/// An LV and all that it lies on.
+/// Returns an LV and all its sub-LVs.
 fn with_parts(group: &VolumeGroup, name: &str) -> Vec<String> {
     let mut all = vec![name.to_owned()];
     let mut at = 0;
@@ -195,7 +196,8 @@ fn with_parts(group: &VolumeGroup, name: &str) -> Vec<String> {
     all
 }
 
-/// PVs with another image of a raid that has one on that PV: two images on one PV would be lost together.
+/// Returns the PVs that hold the other images of any raid with an image on `from`. They are excluded as destinations, because two
+/// images on one PV would fail together.
 fn twins(group: &VolumeGroup, from: usize) -> Vec<usize> {
     let on = |name: &str| {
         let mut pvs = Vec::new();
@@ -223,7 +225,7 @@ fn twins(group: &VolumeGroup, from: usize) -> Vec<usize> {
     twins
 }
 
-/// What moves, in the order of LVs and segments. LVs of which something moves already are left alone.
+/// Returns the pieces to move, in LV and segment order. LVs that are part of another move are skipped.
 fn pieces(
     group: &VolumeGroup,
     from: usize,
@@ -249,7 +251,7 @@ fn pieces(
     pieces
 }
 
-/// Splits a segment so that its first one has so many extents of each part.
+/// Splits a segment so that the first half has `count` extents in each stripe.
 fn split(lv: &mut LogicalVolume, at: usize, count: u32) {
     let segment = &lv.segments[at];
     let whole = segment.part_extents();
@@ -267,7 +269,7 @@ fn split(lv: &mut LogicalVolume, at: usize, count: u32) {
     lv.segments.splice(at..=at, [first, second]);
 }
 
-/// Has segments on a PV begin and end where `range` does.
+/// Splits the segments on a PV at the boundaries of `range`.
 fn split_at_ends(group: &mut VolumeGroup, from: usize, range: &Range<u32>) {
     for lv in group.lvs.iter_mut().filter(|lv| !lv.flags.has(&Flags::LOCKED)) {
         let mut at = 0;
@@ -278,7 +280,7 @@ fn split_at_ends(group: &mut VolumeGroup, from: usize, range: &Range<u32>) {
                 let bound = [range.start, range.end].into_iter().find(|b| extent < b && *b < extent + count);
                 bound.filter(|_| *pv == from).map(|bound| bound - extent)
             });
-            // The first half may have another end in it.
+            // Recheck the first half, which may contain another boundary.
             match inside {
                 Some(count) => split(lv, at, count),
                 None => at += 1,
@@ -287,7 +289,7 @@ fn split_at_ends(group: &mut VolumeGroup, from: usize, range: &Range<u32>) {
     }
 }
 
-/// Splits the segments of pieces that would lie on two places, and says whether there were any.
+/// Splits the segments whose pieces would span two destination areas. Returns whether there were any.
 fn split_at_bounds(group: &mut VolumeGroup, pieces: &[Piece], counts: impl Iterator<Item = u32>) -> bool {
     let bounds: Vec<u32> = counts
         .scan(0, |end, count| {
@@ -304,21 +306,21 @@ fn split_at_bounds(group: &mut VolumeGroup, pieces: &[Piece], counts: impl Itera
         }
         start = end;
     }
-    // From the last one on, so that the places of the others stay right; one for each segment.
+    // Split each segment once, last first, so that the other indices stay valid.
     splits.dedup_by_key(|(lv, segment, _)| (*lv, *segment));
     splits.iter().rev().for_each(|(lv, segment, count)| split(&mut group.lvs[*lv], *segment, *count));
     !splits.is_empty()
 }
 
-/// Whether a piece counts at its new place.
+/// Whether a piece has been moved, so that its destination is authoritative.
 pub(crate) fn is_moved(segment: &Segment) -> bool {
     matches!(&segment.kind, SegmentKind::Mirror(mirror) if mirror.extents_moved == Some(segment.extent_count))
 }
 
-/// A piece was copied, by the number of its segment in the LV that moves.
+/// Records that a piece has been copied. `piece` is the index of its segment in the move's LV.
 ///
 /// # Errors
-/// There is no such move, or no such piece.
+/// The move or the piece does not exist.
 pub fn moved(group: &VolumeGroup, name: &str, piece: usize) -> Change {
     let mut next = next_of_partial(group)?;
     let no_lv = || Refusal::NoLv(name.to_owned(), group.name.clone());
@@ -332,18 +334,18 @@ pub fn moved(group: &VolumeGroup, name: &str, piece: usize) -> Change {
     done(next)
 }
 
-/// All was copied: the extents are at their new places, and the old ones are free.
+/// Completes a move whose data has all been copied. The LVs use the new extents, and the old ones are freed.
 ///
 /// # Errors
-/// There is no such move.
+/// The move does not exist.
 pub fn finish(group: &VolumeGroup, name: &str) -> Change {
     end(group, name, |_| 1)
 }
 
-/// What was not moved stays where it was. At any time.
+/// Aborts a move, at any time. Pieces that have not been moved stay on the source.
 ///
 /// # Errors
-/// There is no such move.
+/// The move does not exist.
 pub fn abort(group: &VolumeGroup, name: &str) -> Change {
     end(group, name, |segment| usize::from(is_moved(segment)))
 }
@@ -362,7 +364,7 @@ fn end(group: &VolumeGroup, name: &str, image: impl Fn(&Segment) -> usize) -> Ch
             was_moving = true;
             let segment = moving.segments.iter().rfind(|segment| segment.start_extent <= *extent);
             let Some(segment) = segment else { continue };
-            // lvm2 leaves linear pieces in older groups.
+            // In older VGs, lvm2 leaves linear pieces, which have only one part.
             let place = segment.parts().get(image(segment)).or(segment.parts().first());
             if let Some(Part::Pv { pv, extent: first }) = place {
                 *part = Part::Pv { pv: *pv, extent: first + (*extent - segment.start_extent) };

@@ -1,4 +1,4 @@
-//! LVs that go.
+//! Removes LVs.
 
 use clvm_metadata::vg::{Flags, SegmentKind, ThinMessage};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
@@ -6,15 +6,16 @@ use clvm_metadata::{LogicalVolume, VolumeGroup};
 use crate::occasion::{done, next_of_partial};
 use crate::{Change, Refusal};
 
-/// The LV that is kept for a repair of pool metadata.
+/// The name of the spare LV for repairs of pool metadata.
 pub(crate) const SPARE: &str = "lvol0_pmspare";
 
-/// `lvremove`: removes an LV with all that depends on it: snapshots of an origin, thin volumes of a pool. [`dependents`] tells of these.
+/// `lvremove`: removes an LV and everything that depends on it, such as an origin's snapshots or a pool's thin volumes.
+/// [`dependents`] lists those.
 ///
-/// A pool has yet to be told of a thin volume that went: see [`crate::thin::told`].
+/// The removal of a thin volume leaves a pending message for its pool: see [`crate::thin::told`].
 ///
 /// # Errors
-/// There is no such LV, it is a part of another one, or extents of it move.
+/// The LV does not exist, is a sub-LV, or has extents that are being moved.
 pub fn remove(group: &VolumeGroup, name: &str) -> Change {
     let mut next = next_of_partial(group)?;
     let at = group.lvs.iter().position(|lv| lv.name == name);
@@ -35,14 +36,14 @@ pub fn remove(group: &VolumeGroup, name: &str) -> Change {
     done(next)
 }
 
-/// Whether an LV needs the spare one.
+/// Whether an LV is a pool, and so needs the spare LV.
 fn is_pool(lv: &LogicalVolume) -> bool {
     lv.segments
         .iter()
         .any(|segment| segment.type_name() == "cache-pool" || segment.type_name() == "thin-pool")
 }
 
-/// LVs that cannot be without that one, those first that go first.
+/// Returns the LVs that depend on this one, in the order in which they must be removed.
 pub fn dependents(group: &VolumeGroup, name: &str) -> Vec<String> {
     let (mut found, mut rest) = (Vec::new(), vec![name.to_owned()]);
     while let Some(lower) = rest.pop() {
@@ -66,14 +67,14 @@ pub fn dependents(group: &VolumeGroup, name: &str) -> Vec<String> {
     found
 }
 
-/// Whether all that an LV is made of is understood, so that nothing of it stays behind or is lost.
+/// Whether all of an LV's segment types are understood, so that removing it neither leaves nor loses anything.
 pub(crate) fn is_known(lv: &LogicalVolume) -> bool {
     let is_known =
         |kind: &SegmentKind| !matches!(kind, SegmentKind::Other(name) if name != "error" && name != "zero");
     lv.segments.iter().all(|segment| is_known(&segment.kind))
 }
 
-/// Removes an LV and its parts.
+/// Removes an LV and its sub-LVs.
 pub(crate) fn remove_one(group: &mut VolumeGroup, name: &str) -> Result<(), Refusal> {
     let Some(at) = group.lvs.iter().position(|lv| lv.name == name) else { return Ok(()) };
     let lv = &group.lvs[at];
@@ -92,7 +93,7 @@ pub(crate) fn remove_one(group: &mut VolumeGroup, name: &str) -> Result<(), Refu
             _ => segment.for_each_below(|part| parts.push(part.to_owned())),
         }
     }
-    // What names the LV as a snapshot goes with it.
+    // Also remove the internal LV that links this snapshot to its origin.
     let names = |other: &LogicalVolume| {
         let store =
             |kind: &SegmentKind| matches!(kind, SegmentKind::Snapshot(snapshot) if snapshot.store == name);
@@ -104,9 +105,9 @@ pub(crate) fn remove_one(group: &mut VolumeGroup, name: &str) -> Result<(), Refu
     parts.iter().try_for_each(|part| remove_one(group, part))
 }
 
-/// The pool is to forget the device; snapshots of the volume stay and have no origin any more.
+/// Queues the deletion of a thin device in its pool. Snapshots of the volume remain, without an origin.
 fn forget_thin(group: &mut VolumeGroup, name: &str, pool: &str, device: u32) -> Result<(), Refusal> {
-    // A snapshot that the pool has yet to make would come out empty.
+    // A snapshot that the pool has not created yet would end up empty.
     if crate::thin::awaited(group, pool).any(|thin| thin.origin.as_deref() == Some(name)) {
         return Err(Refusal::Untold(pool.to_owned(), name.to_owned()));
     }
@@ -122,8 +123,8 @@ fn forget_thin(group: &mut VolumeGroup, name: &str, pool: &str, device: u32) -> 
     };
     let before = pool.messages.len();
     pool.messages.retain(|message| !matches!(message, ThinMessage::Create(created) if created == name));
-    // One transaction has all of the messages that wait. Whether the pool has heard the one that is gone is not known: it is told to
-    // delete a device that may not be there.
+    // All pending messages belong to one transaction. The pool may or may not have processed a dropped create message, so it is
+    // told to delete a device that may not exist.
     if before == 0 {
         pool.transaction_id += 1;
     }

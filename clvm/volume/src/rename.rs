@@ -1,4 +1,4 @@
-//! New names.
+//! Renames VGs and LVs.
 
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::text::{Entry, Item, Value};
@@ -9,10 +9,10 @@ use crate::occasion::{done, next_of_exported, next_of_partial};
 use crate::remove::is_known;
 use crate::{Change, Refusal};
 
-/// `vgrename`
+/// `vgrename`: renames a VG.
 ///
 /// # Errors
-/// The name is none.
+/// The name is invalid.
 pub fn rename_group(group: &VolumeGroup, name: &str) -> Change {
     if name == group.name {
         return Err(Refusal::SameGroupName);
@@ -23,10 +23,10 @@ pub fn rename_group(group: &VolumeGroup, name: &str) -> Change {
     Ok(next)
 }
 
-/// `lvrename`; the parts of the LV get new names, too.
+/// `lvrename`: renames an LV and its sub-LVs.
 ///
 /// # Errors
-/// There is no such LV, or the name is taken or reserved.
+/// The LV does not exist, or the name is taken or reserved.
 pub fn rename(group: &VolumeGroup, old: &str, new: &str) -> Change {
     check_lv_name(new)?;
     if old == new {
@@ -70,12 +70,12 @@ pub fn rename(group: &VolumeGroup, old: &str, new: &str) -> Change {
     done(next)
 }
 
-/// The LVs below that one whose names begin with its own: `r1_rimage_0` of `r1`.
+/// Returns the sub-LVs whose names start with the LV's own, such as `r1_rimage_0` for `r1`.
 fn parts(group: &VolumeGroup, name: &str) -> Vec<String> {
     let (mut found, mut rest) = (Vec::new(), vec![name.to_owned()]);
     while let Some(upper) = rest.pop() {
         let Some(lv) = group.lv(&upper) else { continue };
-        // A pool, and what a thin volume has not written itself, are no parts of it.
+        // A thin volume's pool and external origin are not its sub-LVs.
         for segment in lv.segments.iter().filter(|segment| !matches!(segment.kind, SegmentKind::Thin(_))) {
             segment.for_each_below(|below| {
                 let is_part = below.strip_prefix(name).is_some_and(|rest| rest.starts_with('_'));
@@ -89,7 +89,7 @@ fn parts(group: &VolumeGroup, name: &str) -> Vec<String> {
     found
 }
 
-/// Fields of types that are not known here, of which is known that they name LVs.
+/// The fields of unrecognized segment types that are known to hold LV names.
 const NAMES: [&str; 9] = [
     "data",
     "metadata",
@@ -102,7 +102,7 @@ const NAMES: [&str; 9] = [
     "writecache",
 ];
 
-/// Renames within an entry that is not known, and says whether it is sure that all of it is right.
+/// Renames LVs within an unrecognized entry. Returns whether every replaced string is known to be an LV name.
 fn rename_in(entry: &mut Entry<'static>, renamed: &impl Fn(&str) -> Option<String>) -> bool {
     let is_name = NAMES.contains(&&*entry.key);
     let value = |value: &mut Value<'static>| {

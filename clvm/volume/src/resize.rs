@@ -1,4 +1,4 @@
-//! LVs that grow and shrink.
+//! Extends and reduces LVs.
 
 use clvm_metadata::vg::{Allocation, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
@@ -9,24 +9,24 @@ use crate::occasion::{done, next};
 use crate::relocate::is_moving;
 use crate::{Amount, Change, Occasion, Refusal, display_size};
 
-/// What `lvextend` is asked for.
+/// An `lvextend` request.
 #[derive(Clone, Debug)]
 pub struct Extend<'a> {
-    /// Which LV.
+    /// The name of the LV.
     pub name: &'a str,
-    /// Its new size, or how much is added.
+    /// The new size, or the amount to add.
     pub size: Amount,
-    /// `+`
+    /// Whether `size` is an amount to add (`+`).
     pub is_added: bool,
-    /// `-i` and `-I`, in sectors; `None`: as the last extents are.
+    /// The stripe count and the stripe size in sectors (`-i` and `-I`). `None` continues the last segment's layout.
     pub stripes: Option<(usize, u32)>,
-    /// Where.
+    /// The PVs and extents to allocate from.
     pub choice: Choice,
-    /// `None`: as the LV has it.
+    /// The allocation policy, or `None` to use the LV's.
     pub allocation: Option<Allocation>,
 }
 
-/// The LV that has the extents: of a thin pool that is its data, of all others themselves.
+/// Returns the LV that holds the extents: a thin pool's data volume, or else the LV itself.
 fn with_extents<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVolume, Refusal> {
     let no_lv = || Refusal::NoLv(name.to_owned(), group.name.clone());
     let at = group.lvs.iter().position(|lv| lv.name == name).ok_or_else(no_lv)?;
@@ -42,7 +42,7 @@ fn with_extents<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVol
     }
 }
 
-/// Whether an LV has no extents on any PV for its size.
+/// Whether a segment's size is virtual, so that it takes no extents on any PV.
 fn is_virtual(kind: &SegmentKind) -> bool {
     match kind {
         SegmentKind::Thin(_) => true,
@@ -51,7 +51,8 @@ fn is_virtual(kind: &SegmentKind) -> bool {
     }
 }
 
-/// Extents of PVs that an LV has: a share of the group counts those of all images, and of their metadata.
+/// Returns the number of physical extents that an LV uses, including all images and their metadata. A percentage of the VG refers
+/// to this number.
 fn taken(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
     let Some(SegmentKind::Raid(raid)) = lv.segments.first().map(|segment| &segment.kind) else {
         return lv.extents();
@@ -60,10 +61,10 @@ fn taken(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
     parts.filter_map(|name| group.lv(name)).map(LogicalVolume::extents).sum()
 }
 
-/// `lvextend`
+/// `lvextend`: extends an LV.
 ///
 /// # Errors
-/// There is no room, or the LV is not smaller than that.
+/// There is not enough free space, or the new size is not larger.
 pub fn extend(group: &VolumeGroup, wish: &Extend<'_>, occasion: &mut Occasion<'_>) -> Change {
     let mut next = next(group)?;
     let lv = with_extents(group, wish.name)?;
@@ -75,7 +76,7 @@ pub fn extend(group: &VolumeGroup, wish: &Extend<'_>, occasion: &mut Occasion<'_
     };
     if more == 0 {
         let asked = match lv.segments.first().map(|segment| &segment.kind) {
-            // A share is that of all images.
+            // A percentage covers all images together.
             Some(SegmentKind::Raid(raid)) if wish.size.is_at_most() => {
                 (asked / raid.legs.len().max(1) as u32).min(old)
             }
@@ -112,7 +113,7 @@ pub fn extend(group: &VolumeGroup, wish: &Extend<'_>, occasion: &mut Occasion<'_
                 return Err(Refusal::Kind(name, "raid1 whose metadata would have to grow".to_owned()));
             }
             let is_at_most = wish.size.is_at_most();
-            // All of the free extents are those of all images.
+            // A percentage of the free extents covers all images together.
             let more = if is_at_most { more / raid.legs.len() as u32 } else { more };
             let grow = Grow { lv: &lv, extents: more, legs: raid.legs.len(), is_striped: false, is_at_most };
             let given = grow.allocate(&next, &wish.choice)?;
@@ -149,7 +150,7 @@ pub fn extend(group: &VolumeGroup, wish: &Extend<'_>, occasion: &mut Occasion<'_
     replace(next, &LogicalVolume { allocation: old_policy, ..lv })
 }
 
-/// A store of differences needs no more than all blocks of its origin.
+/// Limits the growth of a snapshot store to the size that holds all blocks of its origin.
 fn limit_store(
     group: &VolumeGroup,
     lv: &LogicalVolume,
@@ -168,11 +169,11 @@ fn limit_store(
     if most > old { Ok(most - old) } else { Err(Refusal::LargestStore(old)) }
 }
 
-/// `lvreduce` to so many extents. What is beyond them is lost, and nobody here knows whether it is in use: of a store of differences,
-/// `store_used` is how many sectors of it are.
+/// `lvreduce`: reduces an LV to `extents`. The data beyond them is lost, and this function cannot tell whether it is in use. For
+/// a snapshot store, `store_used` gives the number of sectors in use.
 ///
 /// # Errors
-/// The LV is not larger than that, or it has to stay as it is.
+/// The new size is not smaller, or the LV cannot be reduced.
 pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<u64>) -> Change {
     let mut next = next(group)?;
     let lv = with_extents(group, name)?;
@@ -199,7 +200,7 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
     }
     let size = |extents: u32| u64::from(extents) * u64::from(group.extent_size);
     if crate::snapshot::of_store(group, name).is_some() {
-        // An unknown number could be all of it.
+        // If the usage is unknown, assume that the store is full.
         let used = store_used.unwrap_or(size(old));
         if used > size(extents) {
             let least = used.div_ceil(group.extent_size.into()) * u64::from(group.extent_size);
@@ -227,7 +228,7 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
     replace(next, &lv)
 }
 
-/// Leaves the first extents of an LV; of stripes, as many as all of them have.
+/// Truncates an LV to `extents`, rounded up so that all stripes keep the same length.
 fn cut(lv: &mut LogicalVolume, extents: u32) {
     let extents = whole_stripes(lv, extents);
     lv.segments.retain(|segment| segment.start_extent < extents);
@@ -236,7 +237,7 @@ fn cut(lv: &mut LogicalVolume, extents: u32) {
     }
 }
 
-/// The size that an LV gets when so many of its extents are to be left.
+/// Returns the size that an LV gets if it is truncated to `extents`, rounded up to whole stripes.
 fn whole_stripes(lv: &LogicalVolume, extents: u32) -> u32 {
     let Some(last) = lv.segments.iter().rfind(|segment| segment.start_extent < extents) else {
         return extents;
@@ -248,7 +249,7 @@ fn whole_stripes(lv: &LogicalVolume, extents: u32) -> u32 {
     last.start_extent + (extents - last.start_extent).next_multiple_of(stripes)
 }
 
-/// Puts a changed LV to its place, and has those that lie on all of it follow.
+/// Replaces an LV in the VG, and resizes the pool whose data volume it is.
 fn replace(mut group: VolumeGroup, lv: &LogicalVolume) -> Change {
     let extents = lv.extents();
     for other in &mut group.lvs {

@@ -1,4 +1,4 @@
-//! Sizes as people give and read them.
+//! Sizes as users specify and read them.
 
 use clvm_metadata::VolumeGroup;
 
@@ -6,28 +6,28 @@ use crate::choice::Choice;
 use crate::space::Space;
 use crate::{Occasion, Refusal};
 
-/// How large something is to be.
+/// A requested size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Amount {
-    /// `-L`
+    /// A size in sectors (`-L`).
     Sectors(u64),
-    /// `-l`
+    /// A number of extents (`-l`).
     Extents(u32),
-    /// `-l 50%FREE`: of all free extents. Less is taken where not all of them can be.
+    /// `-l 50%FREE`: a percentage of all free extents. Fewer are allocated if not all of them are usable.
     PercentFree(u32),
-    /// `-l 50%PVS`: of the free extents of the PVs that may be used, in the same way.
+    /// `-l 50%PVS`: the same for the free extents of the selected PVs.
     PercentPvs(u32),
-    /// `-l 50%VG`
+    /// `-l 50%VG`: a percentage of all extents in the VG.
     PercentGroup(u32),
 }
 
 impl Amount {
-    /// Whether less will do.
+    /// Whether allocating fewer extents is acceptable.
     pub(crate) fn is_at_most(self) -> bool {
         matches!(self, Amount::PercentFree(_) | Amount::PercentPvs(_) | Amount::PercentGroup(_))
     }
 
-    /// In extents of `group`: a size is rounded up, a share down.
+    /// Converts the amount to extents of `group`. A size is rounded up, and a percentage down.
     pub(crate) fn extents(
         self,
         group: &VolumeGroup,
@@ -37,10 +37,10 @@ impl Amount {
         self.count(group, choice, occasion, |hundredths| hundredths / 100)
     }
 
-    /// The same for an LV that has extents already: a share is rounded up, too.
+    /// Converts the amount to extents for resizing an existing LV. A percentage is rounded up too.
     ///
     /// # Errors
-    /// That is nothing, or too much.
+    /// The result is zero or too large.
     pub fn new_extents(
         self,
         group: &VolumeGroup,
@@ -87,7 +87,7 @@ impl Amount {
     }
 }
 
-/// Two digits after the point, in the largest unit of which there is one; `<` where the digits say more than there is.
+/// Formats a size with two decimals, in the largest unit that does not exceed it. A `<` prefix means that it was rounded up.
 pub fn display_size(sectors: u64) -> String {
     let bytes = u128::from(sectors) * 512;
     let units = [(60, "EiB"), (50, "PiB"), (40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
@@ -95,7 +95,7 @@ pub fn display_size(sectors: u64) -> String {
         return if bytes == 0 { "0 ".to_owned() } else { format!("{bytes} B") };
     };
     let hundredths = (bytes * 100) >> shift;
-    // Half a hundredth and more is rounded up.
+    // Round half up.
     let is_up = (bytes * 200) >> shift > hundredths * 2;
     let shown = hundredths + u128::from(is_up);
     let sign = if is_up { "<" } else { "" };

@@ -1,4 +1,4 @@
-//! Snapshots with a store of differences of their own.
+//! Snapshots with their own COW store.
 
 use clvm_metadata::vg::{Flags, Segment, SegmentKind, Snapshot};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
@@ -9,41 +9,41 @@ use crate::names::numbered;
 use crate::occasion::{done, next};
 use crate::{Amount, Change, Occasion, Refusal, display_size};
 
-/// Of a store of differences, in sectors, where nobody says something else.
+/// The default chunk size of a COW store, in sectors.
 pub const CHUNK_SIZE: u32 = 8;
-/// 512 KiB.
+/// The largest chunk size, 512 KiB.
 const CHUNK_SIZE_MAX: u32 = 1024;
-/// A header, a table, and a chunk of data.
+/// The smallest store: a header, an exception table, and one chunk of data.
 const CHUNKS_MIN: u64 = 3;
 
-/// What `lvcreate -s` is asked for.
+/// An `lvcreate -s` request.
 #[derive(Clone, Debug)]
 pub struct CreateSnapshot<'a> {
-    /// `None`: lvol and a number.
+    /// The name. If `None`, it is `lvol` followed by a number.
     pub name: Option<&'a str>,
-    /// The LV that it is of.
+    /// The name of the origin.
     pub origin: &'a str,
-    /// Room for differences.
+    /// The size of the COW store.
     pub size: Amount,
-    /// In sectors.
+    /// The chunk size in sectors.
     pub chunk_size: u32,
-    /// Where.
+    /// The PVs and extents to allocate from.
     pub choice: Choice,
-    /// `-pr`
+    /// Create the snapshot read-only (`-pr`).
     pub is_read_only: bool,
 }
 
-/// Whether there are snapshots of that LV.
+/// Whether an LV has snapshots.
 pub fn has_snapshots(group: &VolumeGroup, origin: &str) -> bool {
     all(group).any(|snapshot| snapshot.origin == origin)
 }
 
-/// What the LV with that store is a snapshot of.
+/// Returns the snapshot whose COW store is the LV `store`.
 pub fn of_store<'g>(group: &'g VolumeGroup, store: &str) -> Option<&'g Snapshot> {
     all(group).find(|snapshot| snapshot.store == store)
 }
 
-/// All of them.
+/// Returns all snapshots in a VG.
 pub fn all(group: &VolumeGroup) -> impl Iterator<Item = &Snapshot> {
     group.lvs.iter().flat_map(|lv| &lv.segments).filter_map(|segment| match &segment.kind {
         SegmentKind::Snapshot(snapshot) => Some(snapshot),
@@ -51,20 +51,21 @@ pub fn all(group: &VolumeGroup) -> impl Iterator<Item = &Snapshot> {
     })
 }
 
-/// The extents of a store that can take all chunks of an origin: a header, and after each table as many chunks as it names.
+/// Returns the size of a store that can hold all chunks of an origin: a header, and exception tables that are each followed by
+/// their chunks.
 pub fn store_extents_max(group: &VolumeGroup, origin_extents: u32, chunk_size: u32) -> u32 {
     let (extent, chunk) = (u64::from(group.extent_size), u64::from(chunk_size.max(1)));
     let chunks = (u64::from(origin_extents) * extent).div_ceil(chunk);
     let per_table = chunk * 512 / 16;
-    // A table that is full has another one after it, which says that there is nothing more.
+    // A full table is followed by another one, which marks the end.
     let all = 1 + chunks + chunks / per_table + 1;
     u32::try_from((all * chunk).div_ceil(extent)).unwrap_or(u32::MAX)
 }
 
-/// Makes a snapshot.
+/// Creates a snapshot.
 ///
 /// # Errors
-/// There is no room, or the origin is an LV that has none.
+/// There is not enough free space, or the origin cannot have snapshots.
 pub fn create_snapshot(
     group: &VolumeGroup,
     wish: &CreateSnapshot<'_>,
@@ -109,7 +110,7 @@ pub fn create_snapshot(
     done(next)
 }
 
-/// The LV that a snapshot is to be of.
+/// Looks up an origin, and checks that it may have snapshots.
 fn check_origin<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVolume, Refusal> {
     let at = group.lvs.iter().position(|lv| lv.name == name);
     let at = at.ok_or_else(|| Refusal::NoLv(name.to_owned(), group.name.clone()))?;

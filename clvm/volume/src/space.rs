@@ -1,4 +1,4 @@
-//! Extents of PVs: whose they are, and which are free.
+//! The allocation map of a VG's PVs: which extents belong to which LV, and which are free.
 
 use std::ops::Range;
 
@@ -6,29 +6,29 @@ use clvm_metadata::VolumeGroup;
 use clvm_metadata::text::{Item, Value};
 use clvm_metadata::vg::{Part, Segment, SegmentKind};
 
-/// Extents of one PV that belong to an LV.
+/// A range of one PV's extents that belongs to an LV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Used {
-    /// The first one.
+    /// The first extent.
     pub start: u32,
-    /// So many.
+    /// The number of extents.
     pub count: u32,
-    /// The LV, by its place in [`VolumeGroup::lvs`].
+    /// The LV's index in [`VolumeGroup::lvs`].
     pub lv: usize,
-    /// The segment, by its place there.
+    /// The segment's index in the LV.
     pub segment: usize,
 }
 
-/// Who has which extents.
+/// The extent allocation map of a VG.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Space {
-    /// Of each PV, in their order.
+    /// The allocated ranges of each PV, by PV index.
     used: Vec<Vec<Used>>,
     counts: Vec<u32>,
 }
 
 impl Space {
-    /// That of a group.
+    /// Computes the map of a VG.
     pub fn of(group: &VolumeGroup) -> Space {
         let mut used = vec![Vec::new(); group.pvs.len()];
         for (lv, volume) in group.lvs.iter().enumerate() {
@@ -44,17 +44,17 @@ impl Space {
         Space { used, counts: group.pvs.iter().map(|pv| pv.pe_count).collect() }
     }
 
-    /// The extents of a PV that are in use, in order.
+    /// Returns the allocated ranges of a PV, in order.
     pub fn used(&self, pv: usize) -> &[Used] {
         self.used.get(pv).map_or(&[], Vec::as_slice)
     }
 
-    /// So many are.
+    /// Returns the number of allocated extents on a PV.
     pub fn used_count(&self, pv: usize) -> u32 {
         self.used(pv).iter().map(|used| used.count).sum()
     }
 
-    /// So many are not.
+    /// Returns the number of free extents on a PV.
     pub fn free_count(&self, pv: usize) -> u32 {
         self.counts.get(pv).map_or(0, |count| count.saturating_sub(self.used_count(pv)))
     }
@@ -83,7 +83,7 @@ pub(crate) fn for_each_pv(segment: &Segment, mut see: impl FnMut(usize, u32, u32
             see(*pv, *extent, segment.part_extents());
         }
     }
-    // Of types that nobody knows, a list like ["pv0", 5] has extents too, and at most all that the segment has.
+    // In an unrecognized type, a list like ["pv0", 5] also refers to extents. Assume the worst case, the segment's whole length.
     if !matches!(segment.kind, SegmentKind::Other(_)) {
         return;
     }

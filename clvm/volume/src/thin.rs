@@ -1,8 +1,8 @@
 //! Thin pools and thin volumes.
 //!
-//! A pool has a state of its own on the disks, with a transaction id that both know. What is to change in it is written to the group
-//! first, as messages with the next id; then the pool is told; then [`told`] gives the group without the messages. After a crash in
-//! between, the pool is one behind and the messages say what it lacks, or it is not, and they have been heard.
+//! A pool has its own on-disk state, with a transaction ID that the VG metadata records too. A change is first written to the VG,
+//! as messages with the next ID. The pool then processes them, and finally [`told`] removes them from the VG. After a crash in
+//! between, the pool is either one ID behind, in which case the messages say what it lacks, or has already processed them.
 
 use std::ops::Range;
 
@@ -16,31 +16,31 @@ use crate::remove::SPARE;
 use crate::space::{Space, for_each_pv};
 use crate::{Amount, Change, Occasion, Refusal, display_size};
 
-/// Of a pool, in sectors, where nobody says something else.
+/// The default chunk size of a pool, in sectors.
 pub const CHUNK_SIZE: u32 = 128;
-/// 1 GiB.
+/// The largest chunk size, 1 GiB.
 const CHUNK_SIZE_MAX: u32 = 2 << 20;
-/// Numbers that a pool has for its devices.
+/// The largest device ID in a pool.
 pub const DEVICE_ID_MAX: u32 = (1 << 24) - 1;
-/// 2 MiB and just below 16 GiB, in sectors.
+/// The range of metadata sizes in sectors, from 2 MiB to just below 16 GiB.
 const METADATA_SIZES: std::ops::RangeInclusive<u64> = 4096..=33_161_216;
 
-/// What `lvcreate --type thin-pool` is asked for.
+/// An `lvcreate --type thin-pool` request.
 #[derive(Clone, Debug)]
 pub struct CreatePool<'a> {
-    /// `None`: lvol and a number.
+    /// The name. If `None`, it is `lvol` followed by a number.
     pub name: Option<&'a str>,
-    /// Room for data.
+    /// The size of the data volume.
     pub size: Amount,
-    /// Room for mappings; `None`: what so much data needs.
+    /// The size of the metadata volume. `None` derives it from the data size.
     pub metadata_size: Option<Amount>,
-    /// In sectors.
+    /// The chunk size in sectors.
     pub chunk_size: u32,
-    /// See [`Discards`].
+    /// How the pool handles [`Discards`].
     pub discards: Discards,
-    /// Chunks are zeroed first.
+    /// Zero new chunks before use.
     pub zero_new_blocks: bool,
-    /// Where.
+    /// The PVs and extents to allocate from.
     pub choice: Choice,
 }
 
@@ -49,16 +49,16 @@ pub struct CreatePool<'a> {
 pub struct PoolLayout {
     /// The number of stripes of the data volume.
     pub stripes: usize,
-    /// In sectors.
+    /// The stripe size in sectors.
     pub stripe_size: u32,
-    /// Whether the group gets a spare metadata volume if it has none.
+    /// Whether the VG gets a spare metadata volume if it has none.
     pub has_spare: bool,
 }
 
-/// Makes a thin pool, and the spare LV that repairs of its metadata need.
+/// Creates a thin pool, and the spare LV that repairs of its metadata need.
 ///
 /// # Errors
-/// There is no room.
+/// There is not enough free space.
 pub fn create_pool(group: &VolumeGroup, wish: &CreatePool<'_>, occasion: &mut Occasion<'_>) -> Change {
     create_pool_with(group, wish, PoolLayout { stripes: 1, stripe_size: 0, has_spare: true }, occasion)
 }
@@ -111,7 +111,7 @@ pub fn create_pool_with(
     if spare == 0 && layout.has_spare {
         part(&mut next, SPARE.to_owned(), (metadata_extents, 1), &wish.choice, false)?;
     }
-    // Data that take all that is left take it after the metadata.
+    // If the data may take all remaining space, allocate the metadata first.
     let is_at_most = wish.size.is_at_most();
     let (data_name, metadata_name) = (format!("{name}_tdata"), format!("{name}_tmeta"));
     let (data, metadata) = if is_at_most {
@@ -138,7 +138,8 @@ pub fn create_pool_with(
     done(next)
 }
 
-/// Where the metadata of a pool go: to another PV than its data if one has room in one piece, the one with the least for data.
+/// Selects where a pool's metadata goes. It prefers a PV without the pool's data that has a large enough free area, and among
+/// those the one with the least space for data.
 fn beside(group: &VolumeGroup, choice: &Choice, data: &LogicalVolume, extents: u32) -> Choice {
     let space = Space::of(group);
     let mut taken = Vec::new();
@@ -151,7 +152,7 @@ fn beside(group: &VolumeGroup, choice: &Choice, data: &LogicalVolume, extents: u
         let place = places.iter().rfind(|place| place.len() >= wanted).or(places.first())?.clone();
         (place.len() >= extents as usize).then_some((pv, place))
     });
-    // Of several that have as much, the last one.
+    // On a tie, take the last one.
     match best.rev().min_by_key(|(_, place)| place.len().min(wanted)) {
         Some((pv, place)) => Choice {
             pvs: vec![(pv, std::iter::once(place.start..place.start + extents).collect())],
@@ -161,23 +162,23 @@ fn beside(group: &VolumeGroup, choice: &Choice, data: &LogicalVolume, extents: u
     }
 }
 
-/// What `lvcreate -V` and `lvcreate -s` of a thin volume are asked for.
+/// A request for a thin volume: `lvcreate -V`, or `lvcreate -s` of a thin volume.
 #[derive(Clone, Copy, Debug)]
 pub struct CreateThin<'a> {
-    /// `None`: lvol and a number.
+    /// The name. If `None`, it is `lvol` followed by a number.
     pub name: Option<&'a str>,
-    /// Which pool.
+    /// The name of the pool.
     pub pool: &'a str,
-    /// What it begins with.
+    /// The initial contents.
     pub content: Content<'a>,
 }
 
-/// See [`CreateThin`].
+/// The initial contents of the volume in a [`CreateThin`].
 #[derive(Clone, Copy, Debug)]
 pub enum Content<'a> {
-    /// Zeroes, of that size.
+    /// An empty volume of this size.
     New(Amount),
-    /// That of a thin volume of the same pool. It is activated only where somebody insists.
+    /// A snapshot of a thin volume in the same pool. It gets the activation skip flag.
     Snapshot(&'a str),
 }
 
@@ -190,10 +191,10 @@ fn pool_mut<'g>(group: &'g mut VolumeGroup, name: &str) -> Result<&'g mut ThinPo
     }
 }
 
-/// Makes a thin volume.
+/// Creates a thin volume.
 ///
 /// # Errors
-/// The pool is none, or has no number left.
+/// The LV named as the pool is not one, or has no free device ID.
 pub fn create_thin(group: &VolumeGroup, wish: &CreateThin<'_>, occasion: &mut Occasion<'_>) -> Change {
     let mut next = next(group)?;
     let name = new_name(group, wish.name)?;
@@ -201,7 +202,7 @@ pub fn create_thin(group: &VolumeGroup, wish: &CreateThin<'_>, occasion: &mut Oc
         SegmentKind::Thin(thin) if thin.pool == wish.pool => Some(thin.device_id),
         _ => None,
     });
-    // One that is to be deleted is not given to somebody else before it is.
+    // Do not reuse a device ID whose deletion is still pending.
     let deleted = pool_mut(&mut next, wish.pool)?.messages.iter().filter_map(|message| match message {
         ThinMessage::Delete(device) => Some(*device),
         ThinMessage::Create(_) => None,
@@ -240,7 +241,7 @@ pub fn create_thin(group: &VolumeGroup, wish: &CreateThin<'_>, occasion: &mut Oc
     done(next)
 }
 
-/// Thin volumes that a pool has yet to make.
+/// Returns the thin volumes that a pool has not created yet.
 pub(crate) fn awaited<'g>(group: &'g VolumeGroup, pool: &str) -> impl Iterator<Item = &'g Thin> {
     let pool = group.lv(pool).and_then(|pool| pool.segments.first()).map(|segment| &segment.kind);
     let messages = if let Some(SegmentKind::ThinPool(pool)) = pool { &pool.messages[..] } else { &[] };
@@ -257,10 +258,10 @@ fn thin<'g>(group: &'g VolumeGroup, name: &str) -> Option<&'g Thin> {
     }
 }
 
-/// `lvconvert --merge` of a snapshot in a pool: it takes the place of its origin, whose own content goes. Nobody uses either of them.
+/// `lvconvert --merge` of a thin snapshot: it replaces its origin, whose contents are discarded. Neither volume may be in use.
 ///
 /// # Errors
-/// It is none, or its origin is gone.
+/// The LV is not a thin snapshot, or its origin no longer exists.
 pub fn replace_origin(group: &VolumeGroup, name: &str) -> Change {
     let mut next = next(group)?;
     let no_origin = || Refusal::NoOrigin(format!("{}/{name}", group.name));
@@ -281,10 +282,10 @@ pub fn replace_origin(group: &VolumeGroup, name: &str) -> Change {
     done(next)
 }
 
-/// The pool has done what its messages said.
+/// Removes a pool's messages from the VG after the pool has processed them.
 ///
 /// # Errors
-/// There is no such pool.
+/// The pool does not exist.
 pub fn told(group: &VolumeGroup, pool: &str) -> Change {
     let mut next = next(group)?;
     pool_mut(&mut next, pool)?.messages.clear();
