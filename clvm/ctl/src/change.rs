@@ -147,7 +147,7 @@ impl Session<'_, '_> {
             known => known.clone(),
         };
         check_answers(&daemon, group)?;
-        // A restored group has its metadata volumes already.
+        // A restored VG already has its metadata volumes.
         let planned = old.zip(next.as_ref()).filter(|_| self.command.name != "vgcfgrestore");
         let zero = planned.map_or_else(Vec::new, |(old, next)| new_metadata_volumes(old, next));
         let devices = devices(&world.looked, old.into_iter().chain(next.as_ref()));

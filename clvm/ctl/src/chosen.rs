@@ -29,7 +29,7 @@ pub enum Selected {
 }
 
 impl Selected {
-    /// Checks that the tags and `--select` still match, now that the group is locked.
+    /// Checks that the tags and `--select` still match, now that the VG is locked.
     ///
     /// # Errors
     /// Another command has changed an object so that it no longer matches.

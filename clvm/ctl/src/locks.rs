@@ -180,7 +180,7 @@ impl Session<'_, '_> {
             || has_imported_disk()
     }
 
-    /// Leaves the lockspaces of groups that no longer exist under that name.
+    /// Leaves the lockspaces of VGs that no longer exist under that name.
     pub fn leave_stale_lockspaces(&mut self) {
         for lockspace in std::mem::take(&mut self.stale_lockspaces) {
             let joined: Result<Vec<ha_locks::api::Lockspace>, _> =

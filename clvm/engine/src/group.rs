@@ -108,7 +108,7 @@ struct Told {
     trouble: Option<String>,
 }
 
-/// The parts of a group by LV, so that listing all volumes takes linear time.
+/// An index of a VG's runtime objects by LV, so that listing all volumes takes linear time.
 #[derive(Default)]
 struct Index<'g> {
     /// The names of the LVs that are stacked on each LV.

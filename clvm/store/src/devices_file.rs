@@ -17,7 +17,7 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 /// A parsed devices file.
 #[derive(Clone, Debug)]
 pub struct DevicesFile {
-    /// Where it was read from.
+    /// The path of the file.
     pub path: PathBuf,
     entries: Vec<Entry>,
 }

@@ -276,7 +276,7 @@ impl Looked {
         is_identical && (is_path() || first.layer() > other.layer() && other.is_claimed())
     }
 
-    /// The duplicates of the PVs of a group.
+    /// Returns the duplicates of a VG's PVs.
     pub fn duplicates_of<'l>(&'l self, group: &'l VolumeGroup) -> impl Iterator<Item = &'l Duplicate> {
         self.duplicates.iter().filter(|duplicate| group.pvs.iter().any(|pv| pv.uuid == duplicate.label.uuid))
     }

@@ -76,7 +76,7 @@ impl Space {
     }
 }
 
-/// Calls `see` with the PV, the first extent and the number of extents of each part that lies on a PV.
+/// Calls `see` with the PV, the first extent and the extent count of each stripe or image that is on a PV.
 pub(crate) fn for_each_pv(segment: &Segment, mut see: impl FnMut(usize, u32, u32)) {
     for part in segment.parts() {
         if let Part::Pv { pv, extent } = part {
