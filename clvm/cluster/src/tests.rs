@@ -1,4 +1,5 @@
-//! Nodes that change one group in turns while they come, go and are lost. Who is lost goes on to write until it is fenced.
+//! Simulates nodes that take turns changing one volume group while nodes join, leave and fail. A failed node keeps writing until
+//! it is fenced.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,19 +12,19 @@ use super::*;
 
 const NODES: u32 = 4;
 
-/// What this world does wrong.
+/// A bug that is injected into the simulation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wrong {
     Nothing,
-    /// A lost node is called harmless at once.
+    /// A failed node is reported as fenced immediately.
     Unfenced,
-    /// Who changes the group does not ask the others first.
+    /// The node that changes the group does not ask the others to suspend first.
     Unasked,
-    /// Who changes the group says that it is done before the others are.
+    /// The node that changes the group reports completion before the others have reloaded.
     Early,
 }
 
-/// What a node is doing to the group.
+/// The current phase of a node's change to the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
     Suspends(u64),
@@ -34,11 +35,11 @@ enum Change {
 struct Node {
     machine: Everywhere,
     inbox: VecDeque<News>,
-    /// The seqno that its volumes are made of, if they are active, and whether requests wait.
+    /// The metadata seqno of the node's tables, if its volumes are active. `waits` is set while I/O is suspended.
     table: Option<u32>,
     waits: bool,
     change: Option<Change>,
-    /// It hears nothing any more, and does not know it.
+    /// The node no longer receives events, and does not know it.
     is_lost: bool,
 }
 
@@ -48,9 +49,9 @@ struct World {
     nodes: BTreeMap<NodeId, Node>,
     lives: BTreeMap<NodeId, u64>,
     place: u64,
-    /// What the disks say.
+    /// The seqno of the metadata on disk.
     seqno: u32,
-    /// Who has the group's lock.
+    /// The node that holds the group's lock.
     lock: Option<NodeId>,
     changes: u32,
     requests: u32,
@@ -108,7 +109,7 @@ impl World {
         }
     }
 
-    /// A user of that node's volumes comes.
+    /// Issues an I/O request to the node's volumes.
     fn request(&mut self, id: NodeId) {
         let node = &self.nodes[&id];
         if let Some(table) = node.table.filter(|_| !node.waits) {
@@ -160,7 +161,7 @@ impl World {
         }
     }
 
-    /// The command ends: whoever may write has the new tables.
+    /// Ends the command, and checks that every node that can write has the new tables.
     fn changed(&mut self, id: NodeId) {
         self.lock = self.lock.filter(|holder| *holder != id);
         for (other, node) in &self.nodes {
@@ -171,12 +172,12 @@ impl World {
         }
     }
 
-    /// A step of whoever changes the group.
+    /// Advances the node's change to the group by one step.
     fn change(&mut self, id: NodeId) {
         let group = || "g".to_owned();
         match self.nodes[&id].change {
             None if self.lock.is_none() && !self.nodes[&id].is_lost => {
-                // An active volume is made of what the disks say, under the lock.
+                // Activation builds the tables from the metadata on disk, under the lock.
                 if self.nodes[&id].table.is_none() {
                     let node = self.nodes.get_mut(&id).unwrap();
                     node.table = node.inbox.is_empty().then_some(self.seqno);
@@ -236,7 +237,7 @@ fn run(seed: u64, wrong: Wrong) -> World {
             (Some(_), _) => world.hear(id),
         }
     }
-    // Everything comes to its end.
+    // Run all pending work to completion.
     let lost: Vec<NodeId> = world.nodes.iter().filter(|(_, n)| n.is_lost).map(|(id, _)| *id).collect();
     lost.into_iter().for_each(|id| world.fence(id));
     while world.nodes.values().any(|node| !node.inbox.is_empty() || node.change == Some(Change::Writes)) {
@@ -284,7 +285,7 @@ fn who_is_out_is_told_so_and_gives_its_volumes_up() {
     let answer = Act::Answered(number, vec![(NodeId(1), "it was fenced".into())]);
     assert_eq!(acts, [answer, Act::GiveUp("it was fenced".into())]);
     assert_eq!(machine.ask(&reload()), Err(Refused::Inactive));
-    // A later release asks for something new.
+    // A later release sends an unknown request.
     let life = Life { cluster: "c".into(), node: NodeId(1), incarnation: Incarnation(2), epoch: Epoch(2) };
     let members = Members { all: vec![NodeId(1), NodeId(2)], joined: vec![life], ..Members::default() };
     machine.hear(&News::Members(members));

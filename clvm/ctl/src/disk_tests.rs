@@ -12,7 +12,7 @@ use world::Folder;
 const DISK_BYTES: u64 = 16 << 20;
 const MD_MAGIC: &[u8] = b"\xfc\x4e\x2b\xa9";
 
-/// A machine with the disks `@/a`, `@/b` and `@/c`.
+/// A host with the disks `@/a`, `@/b` and `@/c`.
 struct Machine(Folder);
 
 impl Machine {
@@ -49,7 +49,7 @@ impl Machine {
         out.split_whitespace().collect::<Vec<_>>().join(" ")
     }
 
-    /// The command fails with this text, and changes no disk.
+    /// Asserts that the command fails with `text`, and changes no disk.
     fn refuses(&self, line: &str, text: &str) {
         let disks = || ["a", "b", "c"].map(|disk| std::fs::read(self.path(disk)).ok());
         let before = disks();
@@ -59,7 +59,7 @@ impl Machine {
     }
 }
 
-/// A daemon that records requests, and has nothing active.
+/// A mock daemon that records requests, and has no active volumes.
 #[derive(Default)]
 struct Recorder(Mutex<Vec<(String, Value)>>);
 
@@ -98,7 +98,7 @@ fn member_of_an_md_array_is_no_pv() {
         machine.ok("pvcreate -y --setphysicalvolumesize 15m @/a");
         machine.ok("vgcreate vg @/a @/b");
         machine.write("a", superblock, MD_MAGIC);
-        // Within a PV, it belongs to the user of a volume.
+        // Inside a PV, an md superblock is part of a volume's data.
         machine.write("b", superblock, MD_MAGIC);
         assert_eq!(machine.ok("pvs --noheadings -o pv_name"), "@/b [unknown]");
         machine.refuses("pvcreate @/a", "linux_raid_member signature detected");

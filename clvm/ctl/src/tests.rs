@@ -1,4 +1,4 @@
-//! Whole commands on files below a folder: without a node daemon, and with one that is made here.
+//! Runs complete commands on files in a directory, both without a node daemon and with a mock one.
 
 mod options;
 mod refusals;
@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use tool::Terminal;
 use world::Folder;
 
-/// A machine with disks of 64 MiB.
+/// A host with disks of 64 MiB.
 struct Machine {
     folder: Folder,
 }
@@ -42,7 +42,7 @@ impl Machine {
         self.folder.path(&format!("disks/{number}")).to_string_lossy().into_owned()
     }
 
-    /// Exit code, and both outputs. `%0` is the first disk.
+    /// Runs a command, and returns its exit code, stdout and stderr. `%0` stands for the first disk.
     fn says(&self, line: &str, input: &str) -> (i32, String, String) {
         let mut words: Vec<String> = Vec::new();
         let mut is_quoted = false;
@@ -62,7 +62,7 @@ impl Machine {
         (code, plain(out), plain(err))
     }
 
-    /// What a command prints that has nothing to complain of.
+    /// Runs a command that must succeed without warnings, and returns its stdout.
     fn does(&self, line: &str) -> String {
         let (code, out, err) = self.says(line, "");
         assert_eq!((code, err.as_str()), (0, ""), "{line}: {out}");
@@ -121,7 +121,7 @@ fn what_a_replicated_device_lies_on_is_no_pv() {
     let volume = Request::NewMinor { resource: "r0".to_owned(), minor: 0, volume: 0 };
     let (disk, options) = (machine.disk(0), DiskOptions::default());
     let disk = Request::Attach { minor: 0, disk, meta_disk: MetaDisk::Internal, options };
-    // Its daemon has ended, and the next one makes the device again.
+    // The daemon has exited, and the next daemon will recreate the replicated device.
     Kept { requests: vec![volume, disk], ..Kept::default() }.save(machine.folder.root()).unwrap();
     assert_eq!(machine.does("pvs -a --noheadings -o pv_name"), "  /disks/1\n");
     let (code, _, err) = machine.says("lvcreate -an -l1 -n bad vg", "");
@@ -155,7 +155,7 @@ fn groups_of_other_machines_are_passed_over_unless_they_are_named() {
     machine.does(&format!("vgexport {web1} vg"));
     machine.does(&format!("vgimport {web2} vg"));
     assert_eq!(machine.does(&format!("vgs {web2} --noheadings -o systemid")).trim(), "web2");
-    // One that nodes share is nobody's.
+    // A shared group has no system ID.
     machine.folder.put("/etc/cluster/cluster.conf", "<cluster name=\"c\">");
     machine.does(&format!("vgcreate {web1} --shared both %1"));
     let fields = "--noheadings --separator : -o vg_name,vg_systemid,vg_lock_type";
@@ -204,7 +204,7 @@ fn what_is_wrong_with_disks_and_copies_is_said() {
     std::fs::File::options().write(true).open(machine.disk(0)).unwrap().set_len(48 << 20).unwrap();
     let words = "has size of 98304 sectors which is smaller than corresponding PV size of 131072 sectors. Was device resized?";
     assert!(machine.says("vgs", "").2.contains(&format!("/disks/0 {words}")));
-    // A folder that cannot be had, and a file that an editor marked.
+    // The archive directory cannot be created, and an editor has added a byte order mark to lvm.conf.
     let machine = Machine::new(1);
     let conf = machine.folder.text("/etc/lvm/lvm.conf");
     machine.folder.put("/etc/lvm/lvm.conf", format!("\u{feff}{conf}"));
@@ -357,7 +357,7 @@ fn a_new_disk_is_not_taken_for_the_pv_that_had_its_name() {
     assert_eq!(out, "  /disks/0:a--\n  [unknown]:a-m\n");
     assert!(err.contains("(last written to /disks/1)"), "{err}");
     assert!(machine.says("pvs %1", "").2.contains("Failed to find physical volume"));
-    // What a node needs to take the group over.
+    // The commands that a node needs to take over the group still work.
     let own = "--config global{system_id_source=\"lvmlocal\"}local{system_id=\"web2\"}";
     assert!(machine.says(&format!("vgchange {own} --systemid web2 vg"), "").2.contains("PVs are missing"));
     for line in ["vgchange --addtag web2 vg", "lvchange --addtag web2 vg/two", "vgextend vg %1"] {
@@ -497,7 +497,7 @@ fn a_share_is_that_of_all_images_of_a_raid() {
     assert!(machine.does("lvresize -f -l 7%VG vg/two").contains("to 4.00 MiB (4 extents)"));
 }
 
-/// A node daemon, as far as these commands know one: volumes are active by name, and their bytes are those of a file.
+/// A minimal mock of the node daemon. It tracks active volumes by name, and stores each volume's data in a file.
 struct Node {
     root: base::Root,
     active: Mutex<Vec<Active>>,
@@ -506,7 +506,7 @@ struct Node {
 
 impl Node {
     fn path(&self, device: &str) -> std::path::PathBuf {
-        // Whatever is no file of the machine is a volume.
+        // A name that is not an existing file refers to a volume.
         if std::path::Path::new(device).exists() {
             device.into()
         } else {
@@ -603,7 +603,7 @@ fn new_volumes_are_activated_and_wiped_by_the_daemon() {
     let changes: Vec<&String> =
         asked.iter().filter(|op| *op == api::COMMIT || *op == api::ACTIVATE).collect();
     assert_eq!(changes, [api::COMMIT, api::COMMIT, api::ACTIVATE]);
-    // What is to be kept stops it, and nothing is left behind.
+    // Declining to wipe a signature aborts the command, and leaves no volume behind.
     let mut old = vec![0; 8 << 20];
     old[..4].copy_from_slice(b"XFSB");
     machine.folder.put("volumes/_dev_vg_more", old);
@@ -614,7 +614,7 @@ fn new_volumes_are_activated_and_wiped_by_the_daemon() {
     assert_eq!((code, err.contains("remove active logical volume vg/data? [y/n]: ")), (5, true), "{err}");
     assert_eq!(machine.does("vgchange -an vg"), "  0 logical volume(s) in volume group \"vg\" now active\n");
     assert_eq!(machine.does("lvremove vg/data"), "  Logical volume \"data\" successfully removed.\n");
-    // What is in use, and on no disk any more.
+    // Active volumes whose metadata is no longer on any disk.
     let lost = |name: &str| Active {
         group: "lost".into(),
         uuid: name.into(),

@@ -1,4 +1,4 @@
-//! What a backup replaces, and what it does not.
+//! Tests which existing files a backup replaces.
 #![allow(clippy::disallowed_methods)]
 
 use std::fs::write;

@@ -1,4 +1,4 @@
-//! Enforces the tables of options and modes: nothing that a command accepts goes unread.
+//! Checks the option and mode tables: a command must read every option that it accepts.
 
 use super::*;
 use crate::commands::{COMMANDS, find};
@@ -80,8 +80,8 @@ lvmconfig = lvmconfig
 lvmdevices = lvmdevices
 ";
 
-/// Options that are read only in a state that these samples do not set up: a real file system, a PV that has returned, a degraded
-/// raid, or a move that is really made. The pairs are a prefix of the mode's name and the option.
+/// Options that are read only in a state that the samples do not set up: a real file system, a PV that has returned, a degraded
+/// RAID, or an actual move. Each pair is a prefix of the mode's name and the option.
 const NEEDS_STATE: [(&str, &str); 9] = [
     ("lvextend", "fsmode"),
     ("lvextend", "nofsck"),
@@ -123,7 +123,7 @@ fn with_option(line: &str, key: &str, file: &str) -> String {
     format!("{line} --{} {value}", opt.name())
 }
 
-/// The mode that a line selects, and the options that it has.
+/// Returns the mode that a command line selects, and its parsed options.
 fn parse(machine: &Machine, line: &str) -> (&'static Mode, crate::options::Given) {
     let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
     let mut given = None;
@@ -180,7 +180,7 @@ fn every_accepted_option_is_read() {
                 }
                 _ if given.has(key) => sample.to_owned(),
                 "virtualsize" => sample.replace(" -l", " -V"),
-                // The later samples need the flag as it is.
+                // Use test mode, because later samples need the flag unchanged.
                 "setactivationskip" => with_option(&format!("{sample} -t"), key, &file),
                 "size" => sample.replace(" -l", " -L"),
                 _ => with_option(sample, key, &file),

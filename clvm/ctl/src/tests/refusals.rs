@@ -1,9 +1,9 @@
-//! Commands do what they were asked for, or fail without changing anything.
+//! Tests that commands either do what was requested, or fail without changing anything.
 
 use super::*;
 
 impl Machine {
-    /// A machine with the group `vg` on all of its disks, after `lines`.
+    /// Creates a host with the group `vg` on all of its disks, and runs `lines` on it.
     fn with(disks: usize, lines: &[&str]) -> Machine {
         let machine = Machine::new(disks);
         let pvs: Vec<String> = (0..disks).map(|number| format!("%{number}")).collect();

@@ -1,4 +1,4 @@
-//! The disks below volumes: too small, grown, left and taken again, or not open yet.
+//! Tests of the disks under volumes: disks that are too small, have grown, are released and reused, or are not open yet.
 
 use std::fs::File;
 
@@ -76,7 +76,7 @@ fn copy_of_a_disk_never_replaces_the_one_in_use() {
         node.volumes.activate(&request).unwrap_err();
     }
     assert_eq!(user.read(0, 4096).unwrap()[..], [7; 4096]);
-    // Another name of the original is the same disk.
+    // A link to the original counts as the same disk.
     let link = node.folder.path("link");
     std::os::unix::fs::symlink(node.folder.path("disk0"), &link).unwrap();
     node.disks[0] = link.to_str().unwrap().to_owned();
@@ -91,7 +91,7 @@ fn change_that_lost_a_race_zeroes_nothing() {
     let mut random = SeededRandom::new(9);
     let mut occasion = Occasion::new(&mut random, 1_800_000_000, "node2");
     let late = add_image(&planned_from, "old", &Choice::all(&planned_from), &mut occasion).unwrap();
-    // The faster change takes the extent that the late one has planned for its first log.
+    // The faster change takes the extent that the slower change planned to use for its first log.
     node.change("vgx", linear("new", 1));
     node.activate("vgx", &["new"]).unwrap();
     let user = node.open("/dev/vgx/new");
