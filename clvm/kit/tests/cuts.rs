@@ -1,5 +1,5 @@
-//! The power goes at every write of every command that changes a disk: whoever looks then finds the old groups or the new ones, and the
-//! next command goes on from there.
+//! Cuts the power at every write of every command that changes a disk. A scan must then find either the old or the new groups,
+//! and the next command must work from that state.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use base::random::SeededRandom;
@@ -13,12 +13,12 @@ use plinth_clvm_kit::{Case, FIRST, Image, LINES, Left, Machine, READERS, groups,
 const DISKS: usize = 5;
 const DISK_BYTES: u64 = 24 << 20;
 
-/// The PVs that there are.
+/// The UUID of the PV on each device, if any.
 fn pvs(looked: &Looked) -> Vec<Option<Uuid>> {
     looked.found.iter().map(|found| found.as_ref().map(|pv| pv.label.uuid)).collect()
 }
 
-/// What somebody does next, on disks as a cut left them.
+/// Runs the commands that an administrator would run next, on the disks as a power cut left them.
 fn go_on(machine: &Machine, disks: &[Image], found: &[VolumeGroup], line: &str, is_old: bool) {
     let mut next = disks.to_vec();
     for group in found {
@@ -29,7 +29,7 @@ fn go_on(machine: &Machine, disks: &[Image], found: &[VolumeGroup], line: &str, 
             next = machine.after(next, &["pvmove --abort"]);
         }
         next = machine.after(next, &[&format!("vgchange --addtag next {}", group.name)]);
-        // PVs that were about to leave are free once somebody says that they are not missed.
+        // PVs that were being removed become free once `vgck --updatemetadata` confirms their removal.
         let has_outcast = |found: &Group| found.findings.iter().any(|finding| finding.what == Fault::Outcast);
         if machine.look(&next).survey.groups.iter().any(has_outcast) {
             next = machine.after(next, &[&format!("vgck --updatemetadata {}", group.name)]);
@@ -43,7 +43,7 @@ fn go_on(machine: &Machine, disks: &[Image], found: &[VolumeGroup], line: &str, 
     let is_lost = |pv: &&FoundPv| pv.label.is_used() == Some(true) && looked.owner(pv.label.uuid).is_none();
     assert_eq!(looked.found.iter().flatten().find(is_lost), None, "{line}: nobody can take that PV");
     if is_old {
-        // Whoever saw no answer does it again.
+        // An administrator who saw no result repeats the command.
         let again = machine.run(disks, line);
         assert_eq!(again.code, 0, "{line}, once more: {}", again.said);
     }
@@ -69,7 +69,7 @@ fn cut(machine: &Machine, first: &[Image], case: &Case, random: &mut SeededRando
                 "{line}, write {number}, {left:?}: neither old nor new: {found:#?}"
             );
         }
-        // What is left without the last write was seen after the one before.
+        // States without the last write were already checked after the previous write.
         if matches!(left, Left::Everything | Left::Last) {
             let is_old = found == old && pvs(&looked) == pvs(&before);
             go_on(machine, disks, &found, line, is_old);

@@ -1,4 +1,4 @@
-//! PVs in files of a folder.
+//! Test helpers for PVs in files in a temporary directory.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub fn text(group: &VolumeGroup) -> String {
 }
 
 impl Disks {
-    /// PVs of so many MiB.
+    /// Creates PVs of the given sizes in MiB.
     pub fn new(sizes: &[u64]) -> Disks {
         let disks = Disks { folder: Folder::new(), count: sizes.len() };
         let mut random = SeededRandom::new(5);

@@ -1,4 +1,4 @@
-//! Both ends.
+//! Tests the control socket's client and server together.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::io::{Read, Write};
@@ -69,7 +69,7 @@ fn a_group_has_a_socket_of_its_own() {
     use std::os::unix::fs::MetadataExt;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("run/view");
-    // A member may give a file to the group; which one this user is in, the folder tells.
+    // A user may assign a file only to a group that the user is in, so take the group of the temporary directory.
     let group = std::fs::metadata(dir.path()).unwrap().gid();
     let _server = Server::bind_for_group(&path, group, Arc::new(Echo)).unwrap();
     let file = std::fs::metadata(&path).unwrap();

@@ -1,4 +1,4 @@
-//! A whole file system in memory, used through a real kernel: needs root and /dev/fuse, and fails where they are missing.
+//! Uses an in-memory file system through a real kernel. The test needs root and /dev/fuse, and fails without them.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -34,9 +34,9 @@ enum Answer {
 struct Node {
     mode: u32,
     mtime: u64,
-    /// Of a file or link.
+    /// The contents of a file, or the target of a symlink.
     bytes: Vec<u8>,
-    /// Of a folder.
+    /// The entries of a directory.
     entries: BTreeMap<Vec<u8>, u64>,
     notes: BTreeMap<Vec<u8>, Vec<u8>>,
 }
@@ -45,7 +45,7 @@ struct Node {
 struct State {
     nodes: BTreeMap<u64, Node>,
     last: u64,
-    /// The owner of the one lock that there is, and who waits for it.
+    /// The owner of the single lock. `waiting` lists the requests that wait for it.
     locked: Option<u64>,
     waiting: Vec<(u64, u64)>,
 }
@@ -154,7 +154,7 @@ impl Tree {
         }
     }
 
-    /// The next one has it.
+    /// Releases the lock, and grants it to the next waiter.
     fn unlock(&self) {
         let mut state = self.state.borrow_mut();
         let next = state.waiting.pop();
@@ -274,7 +274,7 @@ fn files_folders_links_and_locks_needs_root() {
         names
     };
 
-    // Larger than one write, with its end within a buffer.
+    // The data is larger than one FUSE write, and ends in the middle of a buffer.
     let data: Vec<u8> = (0..(1 << 20) + 5000u64).map(|i| (i * i / 7) as u8).collect();
     fs::create_dir(root.join("a folder")).unwrap();
     fs::write(root.join("a folder/file"), &data).unwrap();

@@ -1,4 +1,4 @@
-//! Groups that change under volumes that are in use.
+//! Tests of changes to a volume group while its volumes are in use.
 
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::scan::FoundPv;
@@ -32,7 +32,7 @@ fn a_volume_is_made_and_used_and_goes() {
     let user = node.open("/dev/vgx/str");
     user.write(65536 - 512, &[7; 1024], true).unwrap();
     assert_eq!(node.active("str").users, Vec::<String>::new());
-    // What is open stays.
+    // An open volume cannot be deactivated or removed.
     let refused = node.deactivate("vgx").unwrap_err();
     assert!(refused.is_busy && refused.words.contains("somebody who has it open"), "{refused}");
     assert_eq!(user.read(65536 - 512, 1024).unwrap()[..], [7; 1024]);
@@ -53,7 +53,7 @@ fn a_volume_is_made_and_used_and_goes() {
 fn what_a_replicated_device_lies_on_is_no_pv() {
     let mut node = Node::new(&[16, 16]);
     let group = node.create("vgx");
-    // By another name than the one that the replicated device has it by.
+    // The replicated device refers to the PV by a different name.
     let link = node.folder.path("link");
     std::os::unix::fs::symlink(&node.disks[0], &link).unwrap();
     let below = vec![link.to_str().unwrap().to_owned()];
@@ -67,7 +67,7 @@ fn what_a_replicated_device_lies_on_is_no_pv() {
         let text = pv.unwrap().areas[0].committed.clone().unwrap().unwrap().text;
         VolumeGroup::parse(&text).unwrap().0.seqno
     };
-    // The peer of the replicated device would not get what was written below it.
+    // The commit skips the backing disk, because the replication peer would not receive writes made directly to it.
     assert_eq!(node.look().found.into_iter().map(seqno).collect::<Vec<_>>(), [1, 2]);
 }
 
@@ -106,7 +106,7 @@ fn users_go_on_while_their_volume_grows_and_moves() {
         begin(group, &Relocate { from, lv: None, choice: Choice::all(group), allocation: None }, occasion)
     });
     assert!(node.active("pvmove0").sync.is_some());
-    // Not before: it would end the move whenever that is done.
+    // Start the background worker only now, because it ends the move as soon as the copy has finished.
     node.employ();
     node.until("the move is over", |node| node.group("vgx").lv("pvmove0").is_none());
     let group = node.change("vgx", |group, _| rename::rename(group, "lin", "other"));
@@ -120,7 +120,7 @@ fn users_go_on_while_their_volume_grows_and_moves() {
     assert!(!group.lvs.iter().any(is_left), "all extents are on the second PV");
     assert_eq!(node.registry.names(), ["/dev/vgx/other"]);
     is_full_of(&node, "/dev/vgx/other", 8 * MIB, round);
-    // The old PV counts no more.
+    // The old PV is no longer needed.
     let path = std::path::PathBuf::from(&node.disks[0]);
     node.deactivate("vgx").unwrap();
     std::fs::write(&path, vec![0; (40 * MIB) as usize]).unwrap();
@@ -139,7 +139,7 @@ fn what_fails_changes_nothing() {
     node.open("/dev/vgx/lin").write(0, &[5; 4096], true).unwrap();
     let group = node.group("vgx");
     let mut next = extended(&group);
-    // Another seqno than the one that follows.
+    // The new seqno is not the next one.
     next.seqno = group.seqno;
     assert!(node.commit(group.seqno, &next).is_err());
     let next = extended(&group);

@@ -1,4 +1,4 @@
-//! Volumes on real files, with io_uring: what commands ask for, and what users see meanwhile.
+//! Tests volumes on real files with io_uring: the requests that commands make, and what the volumes' users see meanwhile.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 mod disks;

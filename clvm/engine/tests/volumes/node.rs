@@ -1,4 +1,4 @@
-//! A node with volumes on files, and a command that changes their groups.
+//! A test node with file-backed volumes, and helpers that change their groups as a command would.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -23,24 +23,24 @@ use world::Folder;
 
 pub const MIB: u64 = 1 << 20;
 
-/// What the node around the volumes says and hears.
+/// A mock of the rest of the node daemon, which answers the volume engine's queries and records its events.
 #[derive(Default)]
 pub struct Surroundings {
     pub users: Mutex<Vec<(String, String)>>,
     pub heard: Mutex<Vec<String>>,
     pub stacked: Mutex<Vec<Stacked>>,
     pub promised: Mutex<Option<Result<Vec<String>, String>>>,
-    /// Rights of this node, and a part of the names of those that another one has.
+    /// The locks that this node holds. Another node holds every lock whose name contains `taken`.
     pub rights: Mutex<BTreeSet<String>>,
     pub taken: Mutex<Option<String>>,
-    /// What happens while the node waits next: for the others, or for a right.
+    /// Runs the next time that the node waits for the other nodes or for a lock.
     pub meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
-    /// Why the others cannot be asked, on a node that is in a cluster.
+    /// If the node is in a cluster, the reason why the other nodes cannot be reached.
     pub absence: Mutex<Option<String>>,
 }
 
 impl Surroundings {
-    /// Whether something happened.
+    /// Runs the `meanwhile` hook unless the timeout is zero, and returns whether it ran.
     fn wait(&self, patience: Duration) -> bool {
         let happens = self.meanwhile.lock().unwrap().take_if(|_| !patience.is_zero());
         happens.map(|happens| happens()).is_some()
@@ -114,7 +114,7 @@ impl Drop for Node {
 }
 
 impl Node {
-    /// One with PVs of so many MiB.
+    /// Creates a node with PVs of the given sizes in MiB.
     pub fn new(sizes: &[u64]) -> Node {
         let (folder, mut random) = (Folder::new(), SeededRandom::new(3));
         let mut disks = Vec::new();
@@ -130,7 +130,7 @@ impl Node {
         Node { folder, around, registry, volumes, disks, clerk: None, random }
     }
 
-    /// Has things happen by themselves.
+    /// Starts the background worker.
     pub fn employ(&mut self) {
         self.clerk = Some(self.volumes.employ().unwrap());
     }
@@ -140,7 +140,7 @@ impl Node {
         self.volumes.stop();
     }
 
-    /// The daemon ends, and the next one starts.
+    /// Simulates a daemon restart.
     pub fn restart(&mut self) {
         self.end();
         self.registry = Arc::default();
@@ -171,7 +171,7 @@ impl Node {
         self.volumes.commit(&Commit { group: next.uuid.to_string(), from, text, devices: self.devices() })
     }
 
-    /// A group of all PVs.
+    /// Creates a group from all PVs.
     pub fn create(&mut self, name: &str) -> VolumeGroup {
         let looked = self.look();
         let pvs = looked.devices.iter().zip(&looked.found);

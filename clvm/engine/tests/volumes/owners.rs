@@ -1,4 +1,4 @@
-//! Groups that other machines take over, or use at the same time, and pools that grow by themselves.
+//! Tests of groups that other hosts take over or use concurrently, and of pools that grow automatically.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::node::{MIB, Node};
 
 const LUN: &str = "/dev/disk/by-id/scsi-3600";
 
-/// A node with a volume in use.
+/// Creates a node with a linear volume for each of `names`.
 fn with_volume(names: &[&str]) -> Node {
     let mut node = Node::new(&[40]);
     node.create("vgx");
@@ -30,7 +30,7 @@ fn with_volume(names: &[&str]) -> Node {
     node
 }
 
-/// Another machine writes the next text, beside the node daemon.
+/// Commits `next` as another host would, bypassing the node daemon.
 pub fn write_elsewhere(node: &Node, next: &VolumeGroup) {
     let (looked, text) = (node.look(), next.print(&Made::default(), Form::Disk));
     commit(&looked, &Change { uuid: next.uuid, from: next.seqno - 1, text: &text }).unwrap();
@@ -56,7 +56,7 @@ fn who_was_taken_over_writes_no_more() {
     assert!(node.volumes.list().is_empty() && node.registry.names().is_empty());
     assert!(node.volumes.awaited()[0].1.contains("its system ID is web2"), "{:?}", node.volumes.awaited());
     drop(user);
-    // Nor does the next daemon.
+    // The next daemon does not activate the volume either.
     node.restart();
     assert!(node.registry.names().is_empty() && node.volumes.awaited().len() == 1);
     write_elsewhere(&node, &owned(&node.group("vgx"), "web1"));
@@ -69,7 +69,7 @@ fn who_was_taken_over_writes_no_more() {
 fn what_is_gone_from_its_disks_can_be_deactivated() {
     let mut node = with_volume(&["one"]);
     node.activate("vgx", &["one"]).unwrap();
-    // Another machine has made a PV of its own of the disk.
+    // Another host has reinitialized the disk for its own use.
     let before = std::fs::read(&node.disks[0]).unwrap();
     let disk = clvm_store::open(Path::new(&node.disks[0])).unwrap();
     clvm_store::pv::remove(&*disk).unwrap();
@@ -77,9 +77,9 @@ fn what_is_gone_from_its_disks_can_be_deactivated() {
     assert!(node.registry.names().is_empty() && leave(&node).is_empty());
     std::fs::write(&node.disks[0], before).unwrap();
     node.activate("vgx", &["one"]).unwrap();
-    // One that only the command does not find goes as others do.
+    // If only the command fails to find the group, the volume is deactivated normally.
     assert_eq!(leave(&node), ["/dev/vgx/one"]);
-    // What a daemon waits for can be given up, too.
+    // A volume that the daemon is waiting for can be deactivated too.
     node.activate("vgx", &["one"]).unwrap();
     clvm_store::pv::remove(&*disk).unwrap();
     node.restart();
@@ -143,7 +143,7 @@ fn of_two_changes_at_once_on_a_common_disk_none_is_lost() {
         let (group, text) = (from.uuid.to_string(), tagged(from, "here"));
         node.volumes.commit(&Commit { group, from: from.seqno, text, devices })
     };
-    // The other node has the right first.
+    // The other node gets the lock first.
     let (looked, text, uuid, from) = (node.look(), tagged(&group, "there"), group.uuid, group.seqno);
     let writes = move || drop(commit(&looked, &Change { uuid, from, text: &text }).unwrap());
     *node.around.meanwhile.lock().unwrap() = Some(Box::new(writes));
@@ -186,13 +186,13 @@ fn a_pool_grows_before_it_is_full() {
     let extents = |node: &Node| node.group("vgx").lv("pool").unwrap().extents();
     node.until("the pool has grown", |node| extents(node) == 6);
     assert!(node.active("pool").outlook.unwrap().contains("grows by 50% when it is 70% full"));
-    // One disk has that text before the other one. This comes after the clerk's change.
+    // The worker's metadata reaches one disk before the other. This activation waits until the worker's change has finished.
     node.activate("vgx", &["thin"]).unwrap();
     write_elsewhere(&node, &tag_group(&node.group("vgx"), &["elsewhere"], &[]).unwrap());
-    // Whoever writes more than there is waits until there is more.
+    // A write that exceeds the pool's capacity waits until the pool has grown.
     (14..40).for_each(|mib| user.write(mib * MIB, &vec![7; MIB as usize], false).unwrap());
     node.until("it has grown again", |node| extents(node) >= 13);
-    // Onto a disk that nothing had open.
+    // The pool grew onto a disk that was not open before.
     assert_eq!(user.read(39 * MIB, 512).unwrap()[..], [7; 512]);
     drop(user);
     node.deactivate("vgx").unwrap();

@@ -16,7 +16,7 @@ use crate::owners::write_elsewhere;
 
 const CHUNK_BYTES: u64 = 64 << 10;
 const POOL_EXTENTS: u32 = 16;
-/// Each round lets the writer allocate at most so many chunks, so that the pool never fills up.
+/// The maximum number of chunks that the writer allocates per round, so that the pool never fills up.
 const CHUNKS_PER_ROUND: u64 = 64;
 const ROUNDS: u64 = 12;
 

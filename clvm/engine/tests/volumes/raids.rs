@@ -29,7 +29,7 @@ fn a_raid_lives_without_one_pv_and_takes_it_back() {
     node.employ();
     let writer = Writer::start(&node, "/dev/vgx/r1");
     node.until("the images are the same", |node| node.active("r1").sync == Some(10_000));
-    // It grows with its user.
+    // Extend the volume while it is in use.
     node.change("vgx", |group, occasion| {
         let (size, choice) = (Amount::Extents(1), Choice::all(group));
         let wish = Extend { name: "r1", size, is_added: true, stripes: None, choice, allocation: None };
@@ -51,7 +51,7 @@ fn a_raid_lives_without_one_pv_and_takes_it_back() {
         active.trouble.is_none() && active.sync == Some(10_000)
     });
     node.deactivate("vgx").unwrap();
-    // It has what was written without it.
+    // The returned image has the data that was written in its absence.
     std::fs::remove_file(&node.disks[1]).unwrap();
     node.activate("vgx", &["r1"]).unwrap();
     assert_eq!(node.open("/dev/vgx/r1").read(3 * MIB, 4096).unwrap()[..], [99; 4096]);
@@ -79,7 +79,7 @@ fn a_linear_volume_gets_an_image_while_it_is_used() {
 
 #[test]
 fn a_snapshot_keeps_a_moment_and_goes_back_to_it() {
-    // Nothing lies on the second one.
+    // The second PV stays unused.
     let mut node = Node::new(&[48, 8]);
     node.create("vgx");
     node.change("vgx", |group, occasion| {
@@ -141,7 +141,7 @@ fn a_store_is_not_cut_below_what_it_holds() {
     (0..6).for_each(|at| user.write(at * MIB, &vec![5; MIB as usize], true).unwrap());
     let held = node.active("snap").held_bytes.unwrap();
     assert!((6 * MIB..7 * MIB).contains(&held), "{held}");
-    // Who planned the change saw less.
+    // The command that planned the change saw a lower snapshot usage.
     let group = node.group("vgx");
     let less = clvm_volume::resize::reduce(&group, "snap", 1, Some(0)).unwrap();
     let refused = node.commit(group.seqno, &less).unwrap_err();

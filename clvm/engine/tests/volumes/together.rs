@@ -1,4 +1,4 @@
-//! Two nodes that use one group, on a disk that both have.
+//! Tests with two nodes that use one group on a shared disk.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,7 +26,7 @@ use crate::node::{MIB, Surroundings};
 
 const DISK: &str = "/dev/drbd0";
 
-/// The disk, for who makes a PV of it.
+/// Adapts the shared disk so that a PV can be created on it.
 struct Disk(Arc<dyn BlockDevice>);
 
 impl clvm_store::Device for Disk {
@@ -52,17 +52,17 @@ impl clvm_store::Device for Disk {
     }
 }
 
-/// The way to the other node.
+/// A mock connection to the other node.
 #[derive(Default)]
 struct Line {
     other: Mutex<Weak<Volumes>>,
     place: AtomicU64,
     is_cut: AtomicBool,
-    /// Volumes that were held there.
+    /// The volumes that were suspended on the other node.
     held: Mutex<Vec<Uuid>>,
-    /// What this node may use, and whether alone.
+    /// The volumes that this node has locked, and whether each lock is exclusive.
     rights: Mutex<BTreeMap<Uuid, bool>>,
-    /// What happens while it gets the next right.
+    /// Runs while this node acquires its next lock.
     meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
@@ -143,12 +143,12 @@ struct Pair {
 }
 
 impl Pair {
-    /// Both have a disk, with a clustered group of it.
+    /// Creates two nodes that share a disk with a clustered group on it.
     fn new() -> Pair {
         let disk: Arc<dyn BlockDevice> = Arc::new(MemoryDevice::new(256 * MIB, 512));
         let mut random = SeededRandom::new(5);
         let folders = [Folder::new(), Folder::new()];
-        // Nothing of the machine that this runs on.
+        // Do not scan the devices of the host that runs the test.
         for folder in &folders {
             folder.put("/etc/lvm/lvm.conf", "devices { scan = [] }\n");
         }
@@ -225,12 +225,12 @@ fn a_volume_that_is_extended_on_one_node_is_used_at_once_on_the_other() {
     (0..2).for_each(|node| pair.activate(node, "shared"));
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        // A user of the second node is at it all the time.
+        // A user on the second node does I/O throughout.
         let (device, stop) = (pair.device(1, "shared"), &stop);
         let writes = scope.spawn(move || {
             let user = Blocking::open(device).unwrap();
             let mut rounds = 0u32;
-            // Once at least, however late this thread begins.
+            // Run at least once, however late this thread starts.
             while rounds == 0 || !stop.load(Ordering::Relaxed) {
                 rounds += 1;
                 user.write(0, &[rounds as u8; 4096], false).unwrap();
@@ -276,7 +276,7 @@ fn a_change_that_somebody_cannot_follow_is_not_made() {
     pair.nodes[0].2.is_cut.store(false, Ordering::Relaxed);
     assert_eq!(pair.group, before);
     pair.change(0, |group, _| remove::remove(group, "one")).unwrap();
-    // Without a cluster nobody knows what the others do.
+    // Outside a cluster, the node cannot know what the other nodes are doing.
     pair.nodes[0].1.set_others(None);
     let alone = pair.change(0, linear("three", 1)).unwrap_err().words;
     assert!(alone.contains("in no cluster"), "{alone}");
@@ -298,7 +298,7 @@ fn a_node_that_is_on_its_way_to_the_others_is_waited_for() {
     let (group, volumes, devices) = ("vg".to_owned(), vec!["one".to_owned()], pair.devices());
     pair.nodes[0].1.activate_together(&Activate { group, volumes, devices, ..Activate::default() }).unwrap();
     assert_eq!(there(&pair), [true; 2]);
-    // One that does not get there says why, and does not pretend to have told the others.
+    // A node that fails to join reports why, and does not claim to have notified the others.
     pair.nodes[0].1.set_others(None);
     let refused = pair.change(0, linear("two", 1)).unwrap_err();
     assert_eq!(refused.words, "VG vg: it is clustered, and this node has no quorum");
@@ -311,7 +311,7 @@ fn a_node_that_is_on_its_way_to_the_others_is_waited_for() {
     assert_eq!(there(&pair), [false; 2]);
 }
 
-/// With lvm.conf as `lvmconf --enable-cluster` leaves it.
+/// lvm.conf as `lvmconf --enable-cluster` leaves it.
 const STARTS: &str = "devices { scan = [] }\nglobal { locking_type = 3 }\n";
 
 #[test]
@@ -380,7 +380,7 @@ fn what_another_node_uses_is_not_removed_or_reduced() {
     let gone = pair.nodes[0].1.commit(&Commit { group, from, text, devices }).unwrap_err();
     assert!(gone.words.contains("in use on the other node"), "{gone}");
     assert!(pair.nodes[0].2.rights.lock().unwrap().is_empty(), "nothing is left of that");
-    // Who uses it itself may.
+    // The node that uses the volume may reduce and remove it.
     pair.change(1, reduce).unwrap();
     let one = pair.group.lvs[0].uuid;
     assert_eq!(pair.nodes[1].2.rights.lock().unwrap().get(&one), Some(&false), "beside others again");
@@ -413,13 +413,13 @@ fn the_end_of_one_change_is_not_that_of_the_next() {
     pair.change(0, linear("one", 4)).unwrap();
     pair.activate(1, "one");
     let (volumes, group) = (&pair.nodes[1].1, pair.group.uuid);
-    // Who asks for this may have been waited for no longer, and the next one has begun.
+    // A late reload: the cluster may have stopped waiting for its sender, and the next change has already begun.
     volumes.hold(group, &[], 105).unwrap();
     volumes.reload(group, 104).unwrap();
     assert_eq!(volumes.held(), ["vg"]);
     volumes.reload(group, 106).unwrap();
     assert_eq!(volumes.held(), Vec::<String>::new());
-    // One that comes when its change is over already.
+    // A suspend request that arrives after its change has finished.
     volumes.hold(group, &[], 103).unwrap();
     assert_eq!(volumes.held(), Vec::<String>::new());
     volumes.has_held(106);
@@ -429,7 +429,7 @@ fn the_end_of_one_change_is_not_that_of_the_next() {
 
 #[test]
 fn who_looks_on_reads_what_a_pv_says_and_no_data() {
-    /// A device as somebody has it who looks on.
+    /// A device as a read-only observer sees it.
     struct View(Arc<Volumes>, &'static str);
     impl clvm_store::Device for View {
         fn name(&self) -> &str {
@@ -534,7 +534,7 @@ fn what_is_activated_on_one_node_is_there_on_all() {
 }
 
 impl Pair {
-    /// Each node has the disk under that name from now on.
+    /// Renames the disk on each node to that node's entry in `names`.
     fn reach_by(&self, names: [&str; 2]) -> [BTreeMap<String, String>; 2] {
         [0, 1].map(|node| {
             let registry = &self.nodes[node].0;

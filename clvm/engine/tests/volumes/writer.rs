@@ -1,4 +1,4 @@
-//! Somebody who uses a volume.
+//! A background workload for a volume.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,13 +8,13 @@ use reactor::Blocking;
 
 use crate::node::Node;
 
-/// Somebody who writes all of a volume again and again, and reads it back.
+/// A thread that repeatedly writes across a whole volume, and reads the data back.
 pub struct Writer {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<u8>,
 }
 
-/// Between two blocks that are written.
+/// The distance between written blocks.
 const STEP: u64 = 64 << 10;
 
 impl Writer {
@@ -25,7 +25,7 @@ impl Writer {
         let body = move || {
             let user = Blocking::open(device).unwrap();
             let mut round = 0;
-            // Once at least, however late this thread begins.
+            // Run at least once, however late this thread starts.
             while round == 0 || !stopped.load(Ordering::Relaxed) {
                 round = round % 250 + 1;
                 for at in (0..size).step_by(STEP as usize) {
@@ -39,7 +39,7 @@ impl Writer {
         Writer { stop, thread: std::thread::spawn(body) }
     }
 
-    /// Stops it; gives what the volume is full of.
+    /// Stops the writer, and returns the byte value of its last pass.
     pub fn end(self) -> u8 {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap()

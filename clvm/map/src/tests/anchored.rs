@@ -1,4 +1,4 @@
-//! Writes to new places are answered once these last.
+//! Tests that the first write to a chunk completes only after the chunk's allocation is durable.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,7 @@ fn the_first_write_to_a_chunk_waits_for_a_flush() {
         Arc::new(Anchored::new(Arc::new(disk.clone()), 65536, Arc::clone(&losses)));
     let user = User::of(&device);
     let write = |offset, len: usize| user.submit(Request::write(offset, bufs(&vec![1; len], &[]), false));
-    // How many requests of the disk it took.
+    // Returns the number of disk requests that the request needed.
     let run = |number| {
         for asked in 0.. {
             if user.done(number).is_some_and(|done| done.result.is_ok()) {
@@ -39,7 +39,7 @@ fn the_first_write_to_a_chunk_waits_for_a_flush() {
     let zeroes = Op::WriteZeroes { unmap: true };
     assert_eq!(run(user.submit(Request::new(zeroes, 0, 65536))), both);
     assert_eq!((run(write(0, 512)), run(write(0, 512))), (both, one), "zeroes have no place");
-    // One flush for all that wait; who comes later waits for the next one.
+    // All waiting writes share one flush. A later write waits for the next flush.
     let all: Vec<u64> = (4..8).map(|chunk| write(chunk * 65536, 512)).collect();
     disk.release_all();
     user.turn();

@@ -1,4 +1,4 @@
-//! What is on the metadata volumes of a raid1, beside what a kernel leaves there.
+//! Compares the contents of a raid1's metadata volumes with what the kernel writes there.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::copies::{About, Image, RaidError, Standing};
 
 const ABOUT: About = About { size_bytes: 8 << 20, region_bytes: 65536, is_synced: true };
 
-/// The sector that dm-raid writes for image `number` of two, of 8 MiB.
+/// The superblock that dm-raid writes for image `number` of an 8 MiB array with two images.
 fn superblock(number: u8, events: u8, failed: u8, is_clean: bool) -> Vec<u8> {
     let mut sector = vec![0; 512];
     sector[..4].copy_from_slice(b"DmRd");
@@ -24,7 +24,7 @@ fn superblock(number: u8, events: u8, failed: u8, is_clean: bool) -> Vec<u8> {
     sector
 }
 
-/// The bitmap's begin, with the marks of the first 64 regions.
+/// The bitmap's header, followed by the bits of the first 64 regions.
 fn bitmap(events: u8, cleared: u8, marks: u64) -> Vec<u8> {
     let mut head = vec![0; 264];
     head[..4].copy_from_slice(b"bitm");
@@ -49,7 +49,7 @@ fn begin(images: &[Image], there: &[usize]) -> Result<Copies, RaidError> {
     Copies::raid1(given.collect(), &said, ABOUT)
 }
 
-/// Writes to a region while the raid is in use; `is_end`: it is put away afterwards.
+/// Writes to one region of the active array. If `is_end` is set, shuts the array down cleanly afterwards.
 fn use_it(copies: &Copies, offset: u64, is_end: bool) {
     let is_marked = copies.progress().stale == copies.progress().regions;
     let context = ChannelContext::hostless();
@@ -65,7 +65,7 @@ fn use_it(copies: &Copies, offset: u64, is_end: bool) {
     let number = user.submit(block::Request::write(offset, super::user::bufs(&[7; 512], &[]), false));
     user.turn();
     let early = user.done(number);
-    // What was stale is marked already.
+    // Stale regions are already marked, so a write to them does not wait for the log.
     assert_eq!(early.is_none(), !is_marked);
     turn();
     user.turn();
@@ -88,7 +88,7 @@ fn the_log_is_the_kernels() {
         assert_eq!(said[..512], superblock(number as u8, 2, 0, false));
         assert_eq!(said[4096..][..264], bitmap(2, 2, 1 << 9));
     }
-    // It was not put away: what was marked is copied. Then it is clean.
+    // After an unclean shutdown, the marked region is resynced. The array is then clean.
     let copies = begin(&images, &[0, 1]).unwrap();
     assert_eq!((copies.progress().stale, copies.progress().regions), (1, 128));
     use_it(&copies, 0, true);
@@ -128,7 +128,7 @@ fn a_new_image_is_filled_from_the_old_one() {
     use_it(&copies, 0, false);
     assert!(copies.progress().is_done());
     assert_eq!(User::of(&images[0].data).read(65536 * 5, 512).unwrap(), [9; 512]);
-    // It said so itself: what the text says of it counts no more.
+    // The image's own superblock now says that it is in sync, which overrides the group's metadata.
     assert_eq!(begin(&images, &[0, 1]).unwrap().progress().images, [Standing::Counts; 2]);
 }
 
@@ -138,7 +138,7 @@ fn what_is_no_raid_is_refused() {
     assert_eq!(begin(&images, &[]).map(drop), Err(RaidError::Outdated));
     use_it(&begin(&images, &[0]).unwrap(), 0, true);
     let mut other = said(&images[0]);
-    // It says itself that it failed.
+    // The image's own superblock marks it as failed.
     other[24] = 1;
     let one =
         |said| Copies::raid1(vec![Some(images[0].clone())], &[Some(said)], ABOUT).map(|c| c.progress().stale);

@@ -1,4 +1,5 @@
-//! A raid1 over disks that forget, tear, fail and go away, and extents that move over them: whatever happens, each block has what it may have.
+//! Tests raid1 and extent moves on disks that lose cached writes, tear writes, fail and disappear. Every block must always hold
+//! data that the oracle permits.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -20,7 +21,7 @@ const BLOCKS: u64 = 512;
 const REGION: u64 = 4096;
 const METADATA: u64 = 16384;
 
-/// What a user waits for.
+/// A request in flight, with its oracle token.
 enum Asked {
     Write(WriteToken),
     Zero(WriteToken),
@@ -33,13 +34,13 @@ struct World {
     now: Mono,
     disks: Vec<Arc<Disk>>,
     oracle: Oracle,
-    /// Of the present life.
+    /// The array as assembled since the last crash.
     copies: Copies,
     users: Vec<User>,
     under_way: Vec<(usize, u64, Asked)>,
     context: ChannelContext,
     keeper: Rc<Keeper>,
-    /// Makes it of the disks, but for those that are away.
+    /// Assembles the array from the disks, leaving out the missing ones.
     make: Make,
 }
 
@@ -58,12 +59,12 @@ fn image(disk: &Arc<Disk>) -> Image {
     }
 }
 
-/// Extents that go from the first disk to the second one.
+/// Builds a move of extents from the first disk to the second.
 fn moving(disks: &[Arc<Disk>], _: &[usize]) -> Result<Copies, RaidError> {
     Copies::moving(image(&disks[0]).data, image(&disks[1]).data, REGION)
 }
 
-/// The raid of these disks, of which some are away.
+/// Assembles a raid1 from `disks`, without those listed in `away`.
 fn raid(disks: &[Arc<Disk>], away: &[usize]) -> Result<Copies, RaidError> {
     let about = About { size_bytes: BLOCKS * BLOCK, region_bytes: REGION, is_synced: false };
     let there = |n: usize| !away.contains(&n);
@@ -80,7 +81,7 @@ thread_local! {
     static NOW: Cell<Mono> = const { Cell::new(Mono::ZERO) };
 }
 
-/// What the world's clock shows.
+/// Returns the simulated time.
 fn clock() -> Mono {
     NOW.get()
 }
@@ -165,7 +166,7 @@ impl World {
         }
     }
 
-    /// Until all images have everything.
+    /// Runs until all images are in sync.
     fn recover(&mut self) {
         let mut turns = 0;
         while !self.copies.progress().is_done() {
@@ -175,7 +176,7 @@ impl World {
         }
     }
 
-    /// Reads all, as after a crash.
+    /// Reads every block, and checks it against what is permitted after a crash.
     fn check(&mut self) {
         let number = self.users[0].submit(Request::read(0, bufs(&vec![0; (BLOCKS * BLOCK) as usize], &[])));
         let done = loop {
@@ -190,12 +191,12 @@ impl World {
         }
     }
 
-    /// The power goes, and the raid starts again without the disks that are away.
+    /// Cuts the power, and reassembles the array without the disks listed in `away`.
     fn crash(&mut self, away: &[usize]) {
         for disk in &self.disks {
             disk.fault.crash(InFlight::Die);
         }
-        // Nobody knows any more what was lost.
+        // The in-memory record of lost writes does not survive the crash.
         self.disks.iter_mut().for_each(|disk| *disk = Disk::new(disk.fault.clone()));
         let contexts = self.users.iter().map(|user| user.context.clone()).chain([self.context.clone()]);
         let contexts: Vec<ChannelContext> = contexts.collect();
@@ -205,14 +206,14 @@ impl World {
         let device = Arc::new(self.copies.clone()) as Arc<dyn BlockDevice>;
         self.context = ChannelContext::hostless();
         self.keeper = self.copies.keep(&self.context, clock).unwrap();
-        // What they had waits for nobody.
+        // Discard the pending completions of the old contexts.
         contexts.iter().for_each(|context| context.completions.abandon());
         self.users = (0..2).map(|_| User::of(&device)).collect();
         self.check();
         self.oracle.crashed();
     }
 
-    /// One of them takes no writes any more.
+    /// Makes a random disk fail its writes, its flushes or all requests, and returns its index.
     fn fail(&mut self) -> usize {
         let disk = self.dice.below(self.disks.len() as u64) as usize;
         let kind = *[IoErrorKind::Medium, IoErrorKind::Gone].get(self.dice.below(2) as usize).unwrap();
@@ -231,7 +232,7 @@ fn a_raid_keeps_what_it_was_told_to_keep() {
             match world.dice.below(200) {
                 0 if failed.is_none() => failed = Some(world.fail()),
                 1 => {
-                    // Who failed may be away, or be back as if nothing had been.
+                    // After the crash, the failed disk is either missing or works normally again.
                     let progress = world.copies.progress();
                     let is_noted = progress.is_noted && progress.images.contains(&Standing::Failed);
                     let away = failed.filter(|_| is_noted && world.dice.one_in(2));
@@ -262,7 +263,7 @@ fn a_raid_keeps_what_it_was_told_to_keep() {
     });
 }
 
-/// All disks have the same.
+/// Asserts that all disks hold the same data.
 fn same(world: &World) {
     let data = |disk: &Arc<Disk>| {
         let mut data = vec![0; (BLOCKS * BLOCK) as usize];
@@ -297,7 +298,7 @@ fn what_moves_is_whole_at_both_ends() {
         world.under_way.push((0, flush, Asked::Flush(token)));
         world.settle();
         assert!(world.copies.progress().is_done());
-        // From now on the new place counts alone, whatever becomes of the old one.
+        // From now on, the destination alone must hold the data, whatever happens to the source.
         let copy = image(&world.disks[1]).data;
         world.disks.iter().for_each(|disk| _ = disk.fault.crash(InFlight::Fail));
         let reader = User::of(&copy);
@@ -345,7 +346,7 @@ fn a_halted_keeper_leaves_the_images_alone() {
             assert_eq!(held(&world), 0);
             world.turn();
         });
-        // Writes do not wait for it.
+        // Writes do not wait for the halted resync.
         (0..20).for_each(|_| world.request());
         world.settle();
         assert_eq!(world.copies.progress().stale, stale);

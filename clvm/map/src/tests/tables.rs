@@ -1,4 +1,4 @@
-//! Volumes with tables of all kinds beside a plain piece of memory, while their tables are exchanged.
+//! Compares volumes with all kinds of tables against an in-memory model, while their tables are swapped.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -18,7 +18,7 @@ use crate::{At, Kind, Misfit, Part, Table, TableError, Volume};
 const BLOCK: u64 = 512;
 const DISK_BYTES: u64 = 4 << 20;
 
-/// Disks, and how much of each is given away.
+/// The disks, and the number of bytes allocated on each.
 struct Disks {
     disks: Vec<Arc<FaultDevice>>,
     used: Vec<u64>,
@@ -46,7 +46,7 @@ impl Disks {
         At { device: Arc::clone(&self.disks[disk]) as Arc<dyn BlockDevice>, offset }
     }
 
-    /// A table of so many bytes at places that nobody has.
+    /// Builds a random table of `bytes` bytes on unallocated space.
     fn table(&mut self, dice: &mut SeededRandom, mut bytes: u64) -> Table {
         let mut parts = Vec::new();
         while bytes > 0 {
@@ -67,13 +67,13 @@ impl Disks {
     }
 }
 
-/// What is under way of a user.
+/// A user's request in flight.
 struct Under {
     user: usize,
     number: u64,
     from: u64,
     to: u64,
-    /// What a read has to bring.
+    /// The data that a read must return.
     expected: Option<Vec<u8>>,
 }
 
@@ -99,7 +99,7 @@ impl World {
         World { dice, now: Mono::ZERO, disks, volume, users, memory, under_way: Vec::new() }
     }
 
-    /// Time passes, and what was asked for is compared.
+    /// Advances time, and checks the completed requests.
     fn turn(&mut self) {
         self.now = self.now + Duration::from_micros(self.dice.below(3000));
         self.disks.advance(self.now);
@@ -158,7 +158,7 @@ impl World {
         }
     }
 
-    /// Does a request, however long the disks take.
+    /// Runs a request to completion, however long the disks take.
     fn run(&mut self, user: &User, request: Request) -> Request {
         let number = user.submit(request);
         loop {
@@ -172,7 +172,7 @@ impl World {
         }
     }
 
-    /// Other disks, other places and another size, with users who go on meanwhile.
+    /// Swaps in a table with different disks, offsets and size, while the users keep issuing requests.
     fn exchange(&mut self) {
         let settled: Arc<AtomicBool> = Arc::default();
         let told = Arc::clone(&settled);
@@ -288,7 +288,7 @@ fn parts_without_a_device_are_errors_or_zeroes() {
             (24576, 8192, Hole)
         ]
     );
-    // A part alone answers by the places of the volume.
+    // A map request within one segment also returns offsets relative to the volume.
     let map = user.run(Request::new(Op::Map, 24576, 4096)).extents;
     assert_eq!((map.len(), map[0].offset, map[0].len), (1, 24576, 4096));
 }

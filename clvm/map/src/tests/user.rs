@@ -1,4 +1,4 @@
-//! Somebody who uses devices, on a thread of their own or as good as that.
+//! A test client for block devices. Each client has its own context, as if it ran on its own thread.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ impl User {
         User { context, channel, sink: Rc::default(), next: Default::default() }
     }
 
-    /// Begins a request; its number.
+    /// Submits a request, and returns its token.
     pub fn submit(&self, mut request: Request) -> u64 {
         let number = self.next.get();
         self.next.set(number + 1);
@@ -53,7 +53,7 @@ impl User {
         self.sink.0.borrow_mut().remove(&number)
     }
 
-    /// For devices that do everything at once.
+    /// Runs a request on a device that completes everything immediately.
     pub fn run(&self, request: Request) -> Request {
         let number = self.submit(request);
         self.turn();
@@ -74,7 +74,7 @@ impl User {
     }
 }
 
-/// Buffers with these bytes, cut at these places.
+/// Copies `data` into buffers whose lengths are given by `cuts`. A last buffer takes the rest.
 pub fn bufs(mut data: &[u8], cuts: &[usize]) -> Bufs {
     let mut all = Bufs::new();
     for cut in cuts {
@@ -94,7 +94,7 @@ pub fn bytes(request: &Request) -> Vec<u8> {
     request.bufs.iter().flat_map(|buf| buf.iter().copied()).collect()
 }
 
-/// A disk of a simulation that keeps to what block devices promise: a loss is not forgotten.
+/// A simulated disk that honors the block device contract: it remembers lost writes.
 #[derive(Debug)]
 pub struct Disk {
     pub fault: FaultDevice,

@@ -1,5 +1,5 @@
-//! The power goes at every write of every commit, and any of the sectors since the last flush are lost: always the old text or the new
-//! one, on every PV.
+//! Cuts the power at every write of every commit, and loses any subset of the unflushed sectors. Every PV must always have either
+//! the old or the new metadata.
 
 use base::Entropy;
 use base::random::SeededRandom;
@@ -15,7 +15,7 @@ use crate::text::Form;
 use crate::vg::{Flags, Made, Part, Segment, SegmentKind, Striped};
 use crate::{LogicalVolume, Uuid, VolumeGroup};
 
-/// Room for texts of 3,584 bytes.
+/// Has space for 3,584 bytes of metadata text.
 const SMALL: Area = Area { offset: 4096, bytes: 17 * 512 };
 const LARGE: Area = Area { offset: 4096, bytes: 64 * 512 };
 const SECOND: Area = Area { offset: 1 << 22, bytes: 21 * 512 };
@@ -24,11 +24,11 @@ struct World {
     random: SeededRandom,
     disks: Vec<Disk>,
     labels: Vec<Label>,
-    /// What everybody was told.
+    /// The last committed group.
     group: VolumeGroup,
-    /// Its text, and that of the change that goes on.
+    /// The text of `group`, and the text of the change in progress.
     texts: [String; 2],
-    /// Nothing waits for a flush: the mistake that has to be found.
+    /// Skips all flushes. This is the injected bug that the test must detect.
     never_flushes: bool,
     cuts: usize,
 }
@@ -63,7 +63,7 @@ impl World {
         }
     }
 
-    /// A change: LVs come while there is room, and go.
+    /// Returns a random change that adds or removes an LV. The caller handles a full metadata area.
     fn change(&mut self) -> VolumeGroup {
         let mut next = self.group.clone();
         next.seqno += 1;
@@ -79,7 +79,7 @@ impl World {
         next
     }
 
-    /// Cuts at every write of a commit, then makes it.
+    /// Tests a power cut at every write of a commit, then completes the commit.
     fn commit_with_cuts(&mut self, next: &VolumeGroup, mut commit: Commit) {
         let mut loose: Vec<Loose> = Vec::new();
         self.texts[1] = self.text(next);
@@ -100,7 +100,8 @@ impl World {
         self.texts.swap(0, 1);
     }
 
-    /// Any subset of the loose sectors is there: all subsets of a few, and of many those that miss or have little, and random ones.
+    /// Checks the disks with subsets of the unflushed sectors applied. For a few sectors, it tries every subset. For many, it
+    /// tries the nearly full and nearly empty subsets, and random ones.
     fn cut(&mut self, next: &VolumeGroup, phase: Phase, loose: &[Loose]) {
         let len = loose.len();
         let subsets: Vec<u64> = if len <= 5 {
@@ -124,7 +125,7 @@ impl World {
         }
     }
 
-    /// The seqno that each area has, after it was seen that all is well.
+    /// Checks that the disks are consistent, and returns the seqno in each metadata area.
     fn told(&self, disks: &[Disk], next: &VolumeGroup) -> Vec<u32> {
         let found = scan_all(disks);
         let mut told = Vec::new();
@@ -202,7 +203,7 @@ fn lives_go_on_from_what_a_cut_left() {
             let cut: Vec<Loose> = sectors(&commit.next_step());
             let there: Vec<&Loose> = cut.iter().filter(|_| world.random.below(2) == 0).collect();
             apply(&mut world.disks, there);
-            // Who comes next finds one of both, and sometimes puts it right before anything else.
+            // The next command finds either the old or the new group, and sometimes repairs it first.
             let found = scan_all(&world.disks);
             let group = Survey::of(&found).groups.remove(0);
             assert!(group.group == world.group || group.group == next);
@@ -225,7 +226,8 @@ fn damaged_and_stale_copies_are_told_and_repaired() {
     let next = world.change();
     let commit = world.commit(&next).unwrap();
     world.run(commit);
-    // The first PV was away; of the second one, the first text has a wrong bit, and the second header.
+    // The first PV missed the commit. On the second PV, flip a bit in the first area's text, and later in the second area's
+    // header.
     world.disks[0] = before;
     let header = world.disks[1].scan().unwrap().areas[0].header.clone().unwrap();
     world.disks[1].damage(LARGE.offset + header.committed.unwrap().offset + 700);
@@ -270,7 +272,7 @@ fn removing_always_fits() {
     let target = |kept| Target { device: 0, area: SMALL, kept };
     let mut world = World::new(5);
     let mut group = world.group.clone();
-    // Somebody fills the area to the last byte, with few words about it.
+    // Fill the area to the last byte, using a short description.
     let terse = Made { description: "x".to_owned(), ..Made::default() };
     let most = text_bytes_max(SMALL.bytes) as usize;
     let mut full = String::new();
@@ -290,7 +292,7 @@ fn removing_always_fits() {
     assert_eq!(full.len() + 1, most);
     let place = Place::after(None, &SMALL, (most as u64, 0));
     assert_eq!(fill_percent(place.bytes, &[target(None)]), 100);
-    // Whoever removes something says more, on a machine with a longer name, and the seqno has another digit.
+    // The removal has a longer description, a longer host name and a seqno with more digits.
     let wordy = Made { description: "Write from lvremove. ".repeat(90), host: "h".repeat(64), ..made() };
     let mut fewer = Vec::new();
     for at in 0..group.lvs.len() {

@@ -1,4 +1,4 @@
-//! Disks whose cache forgets.
+//! Simulated disks with a volatile write cache.
 
 use std::collections::BTreeMap;
 
@@ -7,17 +7,17 @@ use crate::label::{Area, Extension, Label};
 use crate::scan::{FoundPv, Scan};
 use crate::{SECTOR_BYTES, Sector, Uuid};
 
-/// Sectors that were written; others are zeroes.
+/// Stores the written sectors. All other sectors read as zeroes.
 #[derive(Clone, Default)]
 pub struct Disk {
     sectors: BTreeMap<u64, Sector>,
 }
 
-/// A sector of a write that was not flushed.
+/// An unflushed sector: its device, sector number and data.
 pub type Loose = (usize, u64, Sector);
 
 impl Disk {
-    /// A PV with metadata areas at these places.
+    /// Creates a PV with the given metadata areas.
     pub fn new(uuid: Uuid, areas: &[Area]) -> Disk {
         let label = Label {
             sector: 1,
@@ -39,7 +39,7 @@ impl Disk {
         self.sectors.insert(sector, bytes);
     }
 
-    /// Turns one bit.
+    /// Flips one bit.
     pub fn damage(&mut self, offset: u64) {
         self.sectors.entry(offset / SECTOR_BYTES).or_insert([0; 512])[(offset % SECTOR_BYTES) as usize] ^= 1;
     }
@@ -60,7 +60,7 @@ impl Disk {
     }
 }
 
-/// The sectors of some writes.
+/// Splits writes into sectors.
 pub fn sectors(writes: &[Write]) -> Vec<Loose> {
     let of_write = |write: &Write| {
         assert!(write.offset.is_multiple_of(SECTOR_BYTES) && write.bytes.len().is_multiple_of(512));

@@ -1,4 +1,4 @@
-//! Groups on disks that lose their power, texts, and sectors that anybody may have written.
+//! Tests of commits under power cuts, of metadata text, and of sectors with arbitrary contents.
 
 mod cuts;
 mod disk;

@@ -1,4 +1,4 @@
-//! Groups to write.
+//! Sample volume groups.
 
 use base::Entropy;
 

@@ -57,13 +57,13 @@ proptest! {
     ) {
         let header = AreaHeader { committed, precommitted, is_ignored };
         prop_assert_eq!(AreaHeader::decode(&header.encode(&area), &area), Ok(header));
-        // Where no text can be, none is looked for.
+        // Decoded text locations must lie within the area, after its header.
         for parts in [committed, precommitted].into_iter().flatten().filter_map(|place| place.parts(&area).ok()) {
             prop_assert!(parts.iter().all(|part| part.start >= area.offset + 512 && part.end <= area.end()));
         }
     }
 
-    /// Fields with any values, under checksums that are right.
+    /// Decodes labels with arbitrary field values and valid checksums.
     #[test]
     fn any_sector(fields in prop::collection::vec((0..500usize, any::<[u8; 8]>()), 0..30), at in 0..4u64) {
         let mut label: Sector = Label::plan(Uuid::NONE, 1 << 30, &Plan::default()).unwrap().encode();

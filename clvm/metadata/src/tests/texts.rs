@@ -1,4 +1,4 @@
-//! Texts of lvm2, and texts that nobody wrote.
+//! Tests with metadata text from lvm2, and with generated text.
 
 use proptest::prelude::*;
 
@@ -10,7 +10,7 @@ use crate::vg::{Flags, Part, SegmentKind};
 /// A group with LVs of every kind, as lvm2 2.03.16 wrote it to a backup file.
 const ZOO: &str = include_str!("zoo.vg");
 
-/// What lvm2 writes on a disk of the same group: no indents, no comments, and the head at the end.
+/// Converts a backup to lvm2's on-disk form: no indentation, no comments, and the header at the end.
 fn on_disk(backup: &str) -> String {
     let (head, group) = backup.split_at(backup.find("\nvgx {").unwrap() + 1);
     let plain = |line: &str| {
@@ -29,7 +29,7 @@ fn what_lvm2_writes_is_written_again() {
     assert_eq!(group.print(&made, Form::Disk), disk);
     assert_eq!(VolumeGroup::parse(&disk).unwrap(), (group.clone(), made));
     assert_eq!(Section::parse(&disk).unwrap().print(), disk);
-    // A person may have put the LVs first.
+    // A hand-edited file may list the LVs first.
     let (start, rest) = disk.split_at(disk.find("physical_volumes").unwrap());
     let (pvs, rest) = rest.split_at(rest.find("logical_volumes").unwrap());
     let (lvs, rest) = rest.split_at(rest.find("historical").unwrap());
@@ -125,7 +125,8 @@ fn value() -> impl Strategy<Value = Value<'static>> {
 
 fn item() -> impl Strategy<Value = Item<'static>> {
     let list = (prop::collection::vec(value(), 0..7), 0..4u8).prop_map(|(values, per_line)| {
-        // A line that is not full ends the list; of an empty one nobody sees how long its lines would be.
+        // A partial line ends the list, and an empty list does not show its line length, so `per_line` cannot exceed the number
+        // of values.
         let per_line = usize::from(per_line).min(values.len()) as u8;
         Item::List { values, per_line }
     });
@@ -159,7 +160,7 @@ proptest! {
         }
     }
 
-    /// A group with a few letters changed is refused, or comes back from what is written.
+    /// A group with a few characters changed is either rejected, or survives printing and parsing.
     #[test]
     fn damaged_groups(changes in prop::collection::vec((0..ZOO.len(), "[ -~]?|segment1|lin|pv0|99999999999"), 1..3)) {
         let mut text = ZOO.to_owned();
@@ -178,7 +179,7 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Whatever is on a disk is read or refused, and what was read can be changed.
+    /// Any disk contents are either parsed or rejected, and a parsed group can be changed.
     #[test]
     fn any_disk(start in any::<u8>(), changes in prop::collection::vec((0..ZOO.len(), any::<u8>()), 0..3)) {
         let mut disk = vec![start];

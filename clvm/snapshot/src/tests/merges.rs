@@ -1,4 +1,4 @@
-//! A snapshot goes back into its origin while that is used, and the power goes.
+//! Merges a snapshot into its origin while the origin is in use, with power cuts.
 
 use std::cell::Cell;
 
@@ -15,7 +15,7 @@ fn a_merge_goes_on_after_each_crash_and_leaves_other_snapshots_alone() {
         let mut machine = Machine::new(seed, &[2 * SIZE, 2 * SIZE]);
         let mut merged = machine.fill(&mut random);
         let stores = [machine.store(1, 8).unwrap(), machine.store(2, 16).unwrap()];
-        // The second one is made later.
+        // The second snapshot is taken later.
         let (origin, snapshot) = (machine.origin(&stores[..1]), machine.snapshot(&stores[0]));
         for _ in 0..10 {
             let (request, byte) = change(&mut random);

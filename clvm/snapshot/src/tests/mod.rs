@@ -1,4 +1,4 @@
-//! An origin and its stores on disks that forget and tear, and lose their power at any moment.
+//! Tests an origin and its snapshot stores on disks that lose cached writes, tear writes, and lose power at any moment.
 
 mod merges;
 mod shared;
@@ -20,7 +20,7 @@ use crate::{Ask, Origin, Snapshot, Store, Unusable};
 
 const SIZE: u64 = 1 << 20;
 
-/// Who waits for requests.
+/// Collects completed requests.
 #[derive(Default)]
 struct Ended(RefCell<Vec<(u64, Request)>>);
 
@@ -30,7 +30,7 @@ impl Complete for Ended {
     }
 }
 
-/// A machine with its disks: the first one has the origin.
+/// A simulated host. Its first disk holds the origin.
 struct Machine {
     context: ChannelContext,
     disks: Vec<FaultDevice>,
@@ -57,7 +57,7 @@ impl Machine {
         Arc::new(self.disks[n].clone())
     }
 
-    /// Lets a moment pass.
+    /// Advances the simulation by one time step.
     fn step(&mut self) {
         self.now = self.now + Duration::from_micros(50);
         self.disks.iter().for_each(|disk| _ = disk.advance(self.now));
@@ -78,7 +78,7 @@ impl Machine {
         Some(ended.swap_remove(at).1)
     }
 
-    /// Does one request, while others may end.
+    /// Runs one request to completion. Other requests may complete meanwhile.
     fn ask(&mut self, channel: &dyn Channel, request: Request) -> Request {
         let token = self.submit(channel, request);
         for _ in 0..100_000 {
@@ -95,7 +95,7 @@ impl Machine {
     }
 
     fn read(&mut self, channel: &dyn Channel, offset: u64, len: u64) -> Result<Vec<u8>, IoError> {
-        // In two buffers, as users may have it.
+        // Use two buffers, as real callers may.
         let half = (len / 1024 * 512) as usize;
         let bufs = Bufs::from_iter([half, len as usize - half].map(|n| self.context.pool.get(n)));
         let done = self.ask(channel, Request::read(offset, bufs));
@@ -103,7 +103,7 @@ impl Machine {
         done.result.map(|()| done.bufs.iter().flat_map(|buf| buf.to_vec()).collect())
     }
 
-    /// The store on a disk, as a daemon that starts now has it.
+    /// Opens the store on a disk, as a newly started daemon would.
     fn store(&mut self, disk: usize, chunk_sectors: u32) -> Result<Arc<Store>, Unusable> {
         let device = self.disk(disk);
         let channel = device.open(&self.context).unwrap();
@@ -133,7 +133,7 @@ impl Machine {
         self.context = ChannelContext::hostless();
     }
 
-    /// Fills the origin; what it has.
+    /// Fills the origin with random data, and returns that data.
     fn fill(&mut self, random: &mut SeededRandom) -> Vec<u8> {
         let all: Vec<u8> = (0..SIZE / 512).flat_map(|_| [random.next_u64() as u8; 512]).collect();
         let channel = self.disk(0).open(&self.context).unwrap();
@@ -146,14 +146,14 @@ fn write(offset: u64, bytes: &[u8]) -> Request {
     Request::write(offset, Bufs::from_iter([Buf::copy_of(bytes)]), true)
 }
 
-/// Some blocks somewhere: a few as a rule, many sometimes.
+/// Picks a random range of blocks, which is usually short and sometimes long.
 fn blocks(random: &mut SeededRandom) -> (u64, u64) {
     let most = if random.next_u64().is_multiple_of(8) { 300 } else { 24 };
     let len = (1 + random.next_u64() % most) * 512;
     (random.next_u64() % ((SIZE - len) / 512 + 1) * 512, len)
 }
 
-/// A change somewhere, and what is there afterwards.
+/// Returns a random write, and the byte value that its range holds afterwards.
 fn change(random: &mut SeededRandom) -> (Request, u8) {
     let ((offset, len), byte) = (blocks(random), random.next_u64() as u8);
     match random.next_u64() % 6 {

@@ -1,4 +1,4 @@
-//! Nodes that share a snapshot, each of which may do a whole write between any two steps of another one.
+//! Tests nodes that share a snapshot. Any node may perform a whole write between any two steps of another node.
 
 use std::cell::RefCell;
 
@@ -13,7 +13,7 @@ const CHUNK: usize = CHUNK_BYTES as usize;
 const SIZE: usize = 5 * CHUNK + 512;
 
 struct Site {
-    /// The volume and the room.
+    /// The volume and the snapshot's store.
     disks: [RefCell<Vec<u8>>; 2],
     nodes: Vec<RefCell<Known>>,
     random: RefCell<SeededRandom>,
@@ -24,7 +24,7 @@ impl Site {
     fn new(seed: u64, room_bytes: usize) -> Site {
         let layout =
             Layout { snapshot: seed, size_bytes: SIZE as u64, room_bytes: room_bytes as u64, areas: 3 };
-        // The first chunk is zeroes.
+        // The first chunk contains zeroes.
         let mut volume: Vec<u8> = (0..6).flat_map(|chunk| vec![chunk; CHUNK]).collect();
         volume.truncate(SIZE);
         Site {
@@ -39,7 +39,7 @@ impl Site {
         self.random.borrow_mut().below(bound as u64) as usize
     }
 
-    /// In two halves, with others at work before each.
+    /// Performs the I/O in two halves. Other nodes may write before each half.
     fn io(&self, disk: usize, ask: Ask<'_>) -> Buf {
         let (Ask::Read(at, _) | Ask::Write(at, _)) = ask;
         let mut buf = match ask {
@@ -87,7 +87,7 @@ fn the_reader_sees_one_moment_however_nodes_race_for_a_chunk() {
 #[test]
 fn a_full_area_and_a_damaged_copy_are_told_and_an_older_snapshot_is_not_seen() {
     let site = Site::new(1, 4 * CHUNK);
-    // Nobody else is at work.
+    // Keep the other nodes from writing.
     let _busy: Vec<_> = site.nodes.iter().map(RefCell::borrow_mut).collect();
     let mut known = Known::new(site.layout);
     let mut keep =

@@ -1,4 +1,4 @@
-//! What is kept while the origin is written to.
+//! Tests what a snapshot preserves while its origin is written.
 
 use block::IoErrorKind;
 use world::disk::{Effect, Fault, On};
@@ -7,7 +7,7 @@ use world::each_seed;
 use super::*;
 use crate::Health;
 
-/// Writes to the origin from several places at once, until the power goes.
+/// Issues concurrent writes to the origin on two channels for `steps` steps, before the caller cuts the power.
 fn storm(machine: &mut Machine, random: &mut SeededRandom, stores: &[Arc<Store>], steps: u64) {
     let channels = [machine.origin(stores), machine.origin(stores)];
     for _ in 0..steps {
@@ -32,7 +32,7 @@ fn a_snapshot_is_right_or_says_that_it_is_invalid_whenever_the_power_goes() {
     let (mut valid, mut invalid) = (0, 0);
     each_seed(40, |seed| {
         let mut random = SeededRandom::new(seed);
-        // The second one gets full.
+        // The second store fills up.
         let mut machine = Machine::new(seed, &[SIZE + (64 << 10), 256 << 10]);
         let before = machine.fill(&mut random);
         for _ in 0..3 {
@@ -61,7 +61,7 @@ fn a_snapshot_is_right_or_says_that_it_is_invalid_whenever_the_power_goes() {
     assert!(valid > 20 && invalid > 5, "{valid} {invalid}");
 }
 
-/// Both are written to, and read, and are what a model says; also after the power went.
+/// Writes and reads both the origin and the snapshot. Both must match a model, also after a power cut.
 #[test]
 fn origin_and_snapshot_go_their_own_ways() {
     each_seed(12, |seed| {
@@ -77,7 +77,7 @@ fn origin_and_snapshot_go_their_own_ways() {
                 let model = if which == 0 { &mut origin } else { &mut kept };
                 let (request, byte) = change(&mut random);
                 let range = request.offset as usize..(request.offset + request.len) as usize;
-                // A read that is under way meanwhile has the old or the new one of each block.
+                // A concurrent read of the other volume must return valid data for each block.
                 let reads = machine.submit(
                     &*channels[which ^ 1],
                     Request::read(0, Bufs::from_iter([Buf::zeroed(SIZE as usize)])),
@@ -121,7 +121,7 @@ fn writes_to_a_snapshot_that_do_not_fit_leave_it_as_it_is_and_room_can_be_made()
     let before = machine.fill(&mut SeededRandom::new(1));
     let store = machine.store(1, 8).unwrap();
     let (origin, snapshot) = (machine.origin(std::slice::from_ref(&store)), machine.snapshot(&store));
-    // Header and area leave 14 chunks.
+    // The header and the metadata area leave 14 chunks.
     for chunk in 0..14 {
         assert_eq!(machine.write(&*snapshot, chunk * 4096, &before[chunk as usize * 4096..][..512]), Ok(()));
     }

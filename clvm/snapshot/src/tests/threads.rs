@@ -1,4 +1,4 @@
-//! Several threads write to one origin at once.
+//! Several threads write to one origin concurrently.
 
 use std::sync::Barrier;
 
@@ -55,7 +55,7 @@ fn threads_that_write_to_the_same_chunks_share_their_copies() {
             });
         }
     });
-    // A chunk that was copied twice would not have fitted.
+    // The store would have overflowed if any chunk had been copied twice.
     assert_eq!(store.figures().health, crate::Health::Valid);
     assert_eq!(store.figures().used_bytes, SIZE + 3 * 4096);
     let snapshot = Snapshot::new(below, store).open(&context).unwrap();

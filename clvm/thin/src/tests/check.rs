@@ -1,4 +1,4 @@
-//! Goes over all metadata and counts what is used, as thin_check does.
+//! Walks all metadata and verifies the reference counts, as thin_check does.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ impl Image<'_> {
         bytes
     }
 
-    /// Counts a tree; its leaves' values are given to `each` where they are seen first.
+    /// Counts references to a tree's nodes. Passes a leaf's values to `each` on the first visit to that leaf.
     fn tree(&mut self, at: u64, value_bytes: u8, is_root: bool, each: &mut dyn FnMut(&mut Self, u64, &[u8])) {
         let count = self.metadata.entry(at).or_default();
         *count += 1;
@@ -45,7 +45,7 @@ impl Image<'_> {
     }
 }
 
-/// Checks a whole device; what it had of volumes and mappings.
+/// Checks a whole metadata device, and returns its superblock and the number of mappings.
 pub(super) fn check(bytes: &[u8]) -> (Superblock, usize) {
     let top = Superblock::decode(bytes[..BLOCK_BYTES].try_into().unwrap()).unwrap().unwrap();
     let mut image = Image { bytes, metadata: BTreeMap::from([(0, 1)]), data: BTreeMap::new() };

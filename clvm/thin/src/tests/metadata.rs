@@ -1,4 +1,4 @@
-//! Steps of the metadata against a model, with the power gone at every write.
+//! Compares metadata operations with a model, and cuts the power at every write.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,10 @@ use crate::{Failure, Message};
 
 pub(super) const BLOCKS: u64 = 40_000;
 
-/// What each volume has, block by block, by the moment when it was mapped.
+/// For each volume, the logical time at which each of its blocks was mapped.
 pub(super) type Model = BTreeMap<u32, BTreeMap<u64, u64>>;
 
-/// Gives a block of a volume a place of its own, as a write does.
+/// Allocates an unshared data block for a volume's block, as a write does. Returns false if the block already has one.
 fn map(pool: &Pool, io: &mut Io<'_>, volume: u32, block: u64) -> bool {
     let place = pool.until_done(io, |pool| pool.write().reserve(volume, block)).unwrap();
     let Some(place) = place else { return false };
@@ -68,7 +68,7 @@ pub(super) fn step(
             let start = random.below(3000);
             for block in start..start + random.below(60) {
                 *time += 1;
-                // A block that is its own stays where it is: its content changes, and here only its place counts.
+                // An unshared block keeps its mapping. Only its content changes, and the model tracks only mappings.
                 if map(pool, io, volume, block) {
                     model.get_mut(&volume).unwrap().insert(block, *time);
                 }
@@ -78,7 +78,7 @@ pub(super) fn step(
     }
 }
 
-/// Two volumes have the same data block where they have the same moment, and nowhere else.
+/// Compares the pool with the model. Two volumes may share a data block only if the model has the same mapping time for both.
 fn compare(pool: &Pool, io: &mut Io<'_>, model: &Model) {
     let mut moments = BTreeMap::new();
     let volumes = pool.volumes(io).unwrap();
@@ -96,7 +96,7 @@ fn compare(pool: &Pool, io: &mut Io<'_>, model: &Model) {
     }
 }
 
-/// Has the pool keep its state as of now, as its message `reserve_metadata_snap` does.
+/// Takes a metadata snapshot, as the pool message `reserve_metadata_snap` does.
 fn hold(pool: &Pool, io: &mut Io<'_>) {
     pool.commit(io).unwrap();
     let done = pool.until_done(io, |pool| {
@@ -134,7 +134,8 @@ fn volumes_are_what_a_model_says_and_the_counts_are_right() {
     });
 }
 
-/// Cuts the power at each write, with some of those that no flush covered; how often there was a pool for `check`.
+/// Cuts the power at each write, keeping a random subset of the unflushed writes. Returns how many of the images contained a pool
+/// and were passed to `check`.
 pub(super) fn cut_everywhere(log: &Log, random: &mut SeededRandom, mut check: impl FnMut(&[u8])) -> usize {
     let mut medium = vec![0; log.bytes.len()];
     let (mut flushed, mut checked) = (0, 0);

@@ -1,4 +1,4 @@
-//! Pools on disks that forget and tear, against a model, a check of our own, and the tools of others.
+//! Tests pools on disks that lose cached writes and tear writes, against a model, Plinth's own checker and the stock tools.
 
 mod check;
 mod metadata;
@@ -17,14 +17,14 @@ use crate::mapping::{Look, unpack};
 use crate::tree::MAPPING;
 use crate::{Ask, Io, Options, Part, Pool};
 
-/// The metadata's device as a log of what was written to it.
+/// A metadata device that logs its writes.
 #[derive(Default)]
 struct Log {
     bytes: Vec<u8>,
-    /// Writes, and at which of them flushes were.
+    /// The writes. `flushes` holds the index in this list at which each flush occurred.
     writes: Vec<(usize, Vec<u8>)>,
     flushes: Vec<usize>,
-    /// The data device was told to forget these.
+    /// The ranges that were discarded on the data device.
     discards: Vec<(u64, u64)>,
 }
 
@@ -53,14 +53,14 @@ fn io(log: &RefCell<Log>) -> Box<Io<'_>> {
     Box::new(|ask| log.borrow_mut().ask(ask))
 }
 
-/// The pool that a log's bytes are.
+/// Opens the pool whose metadata is in `log`.
 fn open(log: &RefCell<Log>, data_blocks: u64) -> Arc<Pool> {
     let metadata = Arc::new(MemoryDevice::new(log.borrow().bytes.len() as u64, 512));
     let data = Arc::new(MemoryDevice::new(data_blocks << 16, 512));
     Pool::open(metadata, data, Options::default(), &mut io(log)).unwrap()
 }
 
-/// The same as `thin_dump` prints.
+/// Prints the pool in the format of `thin_dump`.
 fn dump(pool: &Pool, io: &mut Io<'_>) -> String {
     let volumes = pool.volumes(io).unwrap();
     let mut out = String::new();

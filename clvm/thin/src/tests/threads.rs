@@ -1,4 +1,4 @@
-//! Threads that use volumes of one pool at once, while another one tells it things.
+//! Several threads use the volumes of one pool concurrently, while another thread sends messages to the pool.
 
 use std::rc::Rc;
 
@@ -33,7 +33,7 @@ fn ask(context: &ChannelContext, channel: &dyn Channel, mut request: Request) ->
     }
 }
 
-/// A thread that may wait, with channels of its own.
+/// Returns blocking I/O for the calling thread, on its own channels.
 fn waits(metadata: &MemoryDevice, data: &MemoryDevice) -> Box<Io<'static>> {
     let context = ChannelContext::hostless();
     let (metadata, data) = (metadata.open(&context).unwrap(), data.open(&context).unwrap());
@@ -73,7 +73,7 @@ fn threads_share_blocks_commits_and_space() {
                     [0, 1].map(|volume| Thin::new(Arc::clone(pool), volume, SIZE).open(&context).unwrap());
                 for round in 0..3 {
                     for at in (0..SIZE).step_by(16 << 10) {
-                        // Each thread has a part of every block.
+                        // Each thread writes part of every block.
                         let (channel, place) = (&volumes[(at >> 14) as usize % 2], at + thread * 4096);
                         let bytes = vec![(thread * 16 + round) as u8 + 1; 4096];
                         let write = Request::write(

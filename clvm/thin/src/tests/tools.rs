@@ -1,6 +1,6 @@
-//! The tools of others (thin-provisioning-tools), on what we wrote and on what they write.
+//! Runs thin-provisioning-tools on Plinth's metadata, and Plinth on the metadata that those tools write.
 
-// The tools want files.
+// The tools need real files.
 #![allow(clippy::disallowed_methods)]
 
 use std::process::Command;
@@ -18,7 +18,7 @@ fn run(name: &str, args: &[&str]) -> String {
     String::from_utf8(done.stdout).unwrap()
 }
 
-/// A tool's text without what it adds.
+/// Returns the output of `thin_dump` without its `flags` attribute and blank lines.
 fn dumped(file: &str) -> String {
     run("thin_dump", &[file]).replace(r#" flags="0""#, "").replace("\n\n", "\n")
 }
@@ -48,7 +48,7 @@ fn others_find_our_metadata_good_and_read_the_same_there_needs_thin_check() {
                 pool = open(&log, BLOCKS * 2);
             }
             if round % 2 == 1 {
-                // On with what another program made of it.
+                // Continue with the metadata that `thin_restore` builds from the dump.
                 let (xml, theirs) = (file("xml"), file("theirs"));
                 std::fs::write(&xml, &text).unwrap();
                 std::fs::write(&theirs, vec![0; log.borrow().bytes.len()]).unwrap();

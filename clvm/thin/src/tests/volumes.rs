@@ -1,4 +1,5 @@
-//! Volumes of a pool that are used from several places, judged by what their users may see; disks forget and tear, and lose their power.
+//! Uses a pool's volumes from several threads, and checks every read with an oracle. The disks lose cached writes, tear writes
+//! and lose power.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ use super::*;
 use crate::{Cause, Failure, Message, Thin};
 
 const BLOCK: u64 = 4096;
-/// Of a volume: 32 blocks of the pool.
+/// The size of a volume: 32 pool blocks.
 const SIZE: u64 = 2 << 20;
 
 #[derive(Default)]
@@ -29,7 +30,7 @@ impl Complete for Ended {
 }
 
 struct Machine {
-    /// Two threads, by what they open channels with.
+    /// The channel contexts of two simulated threads.
     threads: [ChannelContext; 2],
     metadata: FaultDevice,
     data: FaultDevice,
@@ -84,7 +85,7 @@ impl Machine {
         Pool::open(metadata, data, options, &mut self.io()).unwrap()
     }
 
-    /// A thread that may wait, while the others go on.
+    /// Returns blocking I/O that keeps the other simulated threads running while it waits.
     fn io(&self) -> Box<Io<'_>> {
         let context =
             ChannelContext { completions: self.threads[0].completions.clone(), ..ChannelContext::hostless() };
@@ -121,7 +122,7 @@ impl Machine {
         self.threads = [ChannelContext::hostless(), ChannelContext::hostless()];
     }
 
-    /// What is on the metadata's medium makes sense.
+    /// Asserts that the metadata on stable storage is consistent.
     fn check(&self) {
         let mut bytes = vec![0; 1 << 20];
         self.metadata.medium(0, &mut bytes);
@@ -129,7 +130,7 @@ impl Machine {
     }
 }
 
-/// What somebody waits for.
+/// A request in flight, with its volume and oracle token.
 enum Asked {
     Write(u32, WriteToken),
     Discard(u32, WriteToken),
@@ -137,7 +138,7 @@ enum Asked {
     Flush(u32, FlushToken),
 }
 
-/// Users of volumes, and what they may see.
+/// The users of the volumes, with an oracle for each volume.
 #[derive(Default)]
 struct Users {
     volumes: BTreeMap<u32, (Oracle, [Rc<dyn Channel>; 2])>,
@@ -204,7 +205,7 @@ impl Users {
         }
     }
 
-    /// All of them have their answers.
+    /// Runs until all requests have completed.
     fn settle(&mut self, machine: &Machine) {
         for _ in 0..200_000 {
             if self.asked.is_empty() {
@@ -231,7 +232,7 @@ impl Users {
         let some = self.volumes.keys().nth(random.next_u64() as usize % 4).copied();
         match (free, some) {
             (Some(volume), Some(origin)) => {
-                // Nobody writes to it meanwhile.
+                // The origin must have no writes in flight.
                 self.settle(machine);
                 pool.tell(Message::CreateSnap { volume, origin }, &mut machine.io()).unwrap();
                 let oracle = self.volumes[&origin].0.clone();
@@ -287,7 +288,7 @@ fn users_see_what_they_wrote_whatever_is_shared_freed_and_lost() {
     });
 }
 
-/// No way anywhere.
+/// A placeholder channel that abandons every request.
 struct Nobody;
 
 impl Channel for Nobody {
@@ -315,7 +316,7 @@ fn a_full_pool_goes_on_where_blocks_are_there_and_everywhere_once_it_has_grown()
     (0..2000).for_each(|_| machine.step());
     let (token, done) = machine.ended.0.borrow_mut().pop().unwrap();
     assert_eq!((token, done.result, pool.figures().data), (waits, Ok(()), (5, 5)));
-    // Now nobody helps; the time is over after two looks at the clock.
+    // This time the pool does not grow. The first tick starts the timeout, and a later tick finds it expired.
     machine.submit(&*other, write(5 << 16, 2, 512));
     (0..200).for_each(|_| machine.step());
     for second in [10, 14, 15] {
@@ -325,7 +326,7 @@ fn a_full_pool_goes_on_where_blocks_are_there_and_everywhere_once_it_has_grown()
     }
     let (_, done) = machine.ended.0.borrow_mut().pop().unwrap();
     assert_eq!(done.result.unwrap_err().kind, IoErrorKind::NoSpace);
-    // What is freed helps others, after a commit that comes by itself.
+    // Discarded blocks can be reused after an automatic commit.
     assert_eq!(machine.ask(&*channel, Request::new(Op::Discard, 0, 2 << 16)).result, Ok(()));
     assert_eq!(machine.ask(&*channel, write(6 << 16, 4, 512)).result, Ok(()));
     assert_eq!(pool.figures().data, (4, 5));

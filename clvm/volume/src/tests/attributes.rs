@@ -1,4 +1,4 @@
-//! The letters of LVs of every kind, as `lvs` of lvm2 2.03.16 has them without device-mapper.
+//! Checks the attribute letters of every kind of LV against the output of `lvs` from lvm2 2.03.16 without device-mapper.
 
 use clvm_metadata::VolumeGroup;
 

@@ -1,4 +1,4 @@
-//! Groups that are changed without a disk.
+//! Tests changes to volume groups in memory, without disks.
 
 mod attributes;
 mod moves;
@@ -12,7 +12,7 @@ use clvm_metadata::{Uuid, VolumeGroup};
 use crate::group::{CreateGroup, NewPv, create_group};
 use crate::{Change, Occasion};
 
-/// A group of PVs `/dev/a`, `/dev/b` and so on with so many extents of 1 MiB.
+/// Creates a group with the PVs `/dev/a`, `/dev/b` and so on, which have the given numbers of 1 MiB extents.
 fn group(extents: &[u64]) -> VolumeGroup {
     let mut random = SeededRandom::new(1);
     let pvs: Vec<NewPv> = ('a'..)
@@ -29,13 +29,13 @@ fn group(extents: &[u64]) -> VolumeGroup {
     create_group(&wish, &pvs, &mut Occasion::new(&mut random, 1, "node1")).unwrap()
 }
 
-/// Makes a change with randomness that is the same for the same group.
+/// Applies a change, with a random seed derived from the group's seqno.
 fn with(group: &VolumeGroup, change: impl FnOnce(&VolumeGroup, &mut Occasion<'_>) -> Change) -> Change {
     let mut random = SeededRandom::new(group.seqno.into());
     change(group, &mut Occasion::new(&mut random, 1, "node1"))
 }
 
-/// Why it was refused.
+/// Returns the error message of a rejected change.
 fn refusal(change: Change) -> String {
     change.map(|group| group.seqno).unwrap_err().to_string()
 }

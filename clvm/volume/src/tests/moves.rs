@@ -1,4 +1,4 @@
-//! Extents that move.
+//! Tests of extent moves (pvmove).
 
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Flags, SegmentKind};
@@ -48,14 +48,14 @@ fn what_lvm2_leaves_between_its_last_two_commits_goes() {
 
 #[test]
 fn a_move_ends_here_or_there() {
-    // What leaves the first PV fits nowhere in one piece.
+    // The extents that leave the first PV fit on no other PV in one piece.
     let group = three(&[20, 10, 8, 8]);
     let under_way = with(&group, |group, occasion| begin(group, &all_of(group, 0), occasion)).unwrap();
     let [going] = &moves(&under_way)[..] else { panic!("one move") };
     assert_eq!((going.name.as_str(), going.from, going.extents), ("pvmove0", group.pvs[0].uuid, 15));
     assert!(["one", "two", "str"].iter().all(|name| under_way.lv(name).unwrap().flags.has(&Flags::LOCKED)));
     assert!(refusal(remove(&under_way, "one")).starts_with("Can't remove locked"));
-    // Each part of an LV lies on one part of the mirror, as lvm2 wants it.
+    // Each segment of an LV maps to exactly one segment of the mirror, as lvm2 requires.
     let mirrored = volume(&under_way, "pvmove0").unwrap().table;
     let names = ["one", "two", "str"];
     for mapped in names.iter().flat_map(|name| volume(&under_way, name).unwrap().table) {
@@ -75,7 +75,7 @@ fn a_move_ends_here_or_there() {
     }
     let back = abort(&under_way, "pvmove0").unwrap();
     assert_eq!(VolumeGroup { seqno: group.seqno, ..back }, group);
-    // A piece that was moved stays there.
+    // An abort does not undo a segment that has already moved.
     let further = moved(&under_way, "pvmove0", 0).unwrap();
     assert_eq!((moves(&further)[0].moved, moves(&under_way)[0].moved), (6, 0));
     assert!(matches!(volume(&further, "pvmove0").unwrap().table[0].target, Target::Linear(_)));

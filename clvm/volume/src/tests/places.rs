@@ -1,4 +1,4 @@
-//! Extents are where lvm2 2.03.16 put them, on a kernel with device-mapper, for the same commands.
+//! Checks that extents are allocated where lvm2 2.03.16 allocated them for the same commands, on a kernel with device-mapper.
 
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Discards, Part};
@@ -13,7 +13,7 @@ use crate::snapshot::{CreateSnapshot, create_snapshot};
 use crate::thin::{CreatePool, create_pool};
 use crate::{Amount, Change, Occasion};
 
-/// As `lvs -o seg_pe_ranges` had them.
+/// The ranges that `lvs -o seg_pe_ranges` reported.
 const LISTED: &str = "
 lin_rimage_0 a:0-7
 lin_rimage_1 b:20-27

@@ -1,4 +1,4 @@
-//! What has to hold, one thing after the other.
+//! Tests the rules for volume groups one at a time.
 
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Allocation, Discards, Flags, SegmentKind, ThinMessage, ThinPool};
@@ -73,7 +73,7 @@ fn a_missing_pv_takes_nothing_with_it() {
     assert_eq!(pvs(&group, "here"), [group.pvs[0].uuid], "it can be activated");
     let forced = remove_missing(&group, true).unwrap();
     assert_eq!((forced.pvs.len(), forced.lvs.len(), forced.lvs[0].name.as_str()), (2, 1, "here"));
-    // One that nobody uses goes without force, and the others keep their extents.
+    // An unused missing PV is removed without force, and the LVs keep their extents.
     group.pvs[1].flags.set(&Flags::MISSING, false);
     group.pvs[0].flags.set(&Flags::MISSING, false);
     group.pvs[2].flags.set(&Flags::MISSING, true);
@@ -107,7 +107,7 @@ fn images_come_and_go() {
     assert!(with(&three, |group, occasion| add_image(group, "lv", &choice, occasion)).is_err());
     let again = remove_image(&remove_image(&three, "lv", Some(0)).unwrap(), "lv", Some(2)).unwrap();
     assert_eq!(again.lvs, before.lvs);
-    // Nobody else has all data yet; without a word, one goes that lacks some.
+    // Only the original image has all data so far. If no image is named, an incomplete one is removed.
     assert_eq!(broken_images(&two, "lv"), [1]);
     assert!(matches!(remove_image(&two, "lv", Some(1)), Err(crate::Refusal::LastImage(_))));
     let full = image_filled(&two, "lv_rimage_1").unwrap();
@@ -155,11 +155,11 @@ fn snapshots_have_bounds() {
         refusal(reduce(&two, "org", 5, None)),
         "Snapshot origin volumes cannot be reduced in size yet."
     );
-    // 5 MiB and a bit are in use.
+    // Slightly more than 5 MiB is in use.
     let refused = refusal(reduce(&two, "snap", 5, Some(5 * 2048 + 1)));
     assert_eq!(refused, "Snapshot snap holds 5.00 MiB and cannot be reduced below 6.00 MiB.");
     assert!(reduce(&two, "snap", 6, Some(5 * 2048 + 1)).is_ok() && reduce(&two, "snap", 6, None).is_err());
-    // No more than all blocks of the origin.
+    // The store grows no larger than is needed for all blocks of the origin.
     let size = Amount::Extents(30);
     let choice = Choice::all(&two);
     let wish = Extend { name: "snap", size, is_added: true, stripes: None, choice, allocation: None };
@@ -188,7 +188,7 @@ fn a_pool_is_one_behind_at_most() {
     assert_eq!((pool(&less).transaction_id, &pool(&less).messages[..]), (3, &[ThinMessage::Delete(1)][..]));
     let SegmentKind::Thin(left) = &less.lv("two").unwrap().segments[0].kind else { panic!("thin") };
     assert_eq!((left.device_id, &left.origin), (2, &None));
-    // A snapshot that the pool has yet to make needs its origin.
+    // A snapshot that the pool has not created yet still needs its origin.
     let asked = thin(&done, "two", Content::Snapshot("one"));
     assert!(remove(&asked, "one").is_err() && replace_origin(&asked, "two").is_err());
     assert!(remove(&asked, "pool").unwrap().lvs.is_empty());
@@ -200,7 +200,7 @@ fn a_pool_is_one_behind_at_most() {
     assert_eq!((lv.uuid, one.device_id, &one.origin), (two.lv("one").unwrap().uuid, 2, &None));
     let SegmentKind::Thin(three) = &merged.lv("three").unwrap().segments[0].kind else { panic!("thin") };
     assert_eq!((merged.lv("two"), three.origin.as_deref()), (None, Some("one")));
-    // The number of the one that is to be deleted is not given away.
+    // The device ID of a volume whose deletion is pending is not reused.
     let next = thin(&less, "n", Content::New(Amount::Extents(1)));
     let SegmentKind::Thin(next) = &next.lv("n").unwrap().segments[0].kind else { panic!("thin") };
     assert_eq!(next.device_id, 3);

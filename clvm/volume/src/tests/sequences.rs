@@ -1,4 +1,4 @@
-//! Any sequence of changes leaves a group that can be, and data where they are.
+//! Checks that any sequence of changes leaves a valid group, and does not relocate data.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ use crate::snapshot::{CreateSnapshot, create_snapshot};
 use crate::thin::{Content, CreatePool, CreateThin, create_pool, create_thin, told};
 use crate::{Amount, Change, Occasion};
 
-/// Where each extent of the LVs is that have any of their own; of a raid, those of an image.
+/// Returns the location of each extent of the LVs that have their own extents. For a RAID, these are the extents of its images.
 fn places(group: &VolumeGroup) -> BTreeMap<(String, u64), On> {
     let mut places = BTreeMap::new();
     for lv in &group.lvs {
@@ -38,7 +38,7 @@ fn places(group: &VolumeGroup) -> BTreeMap<(String, u64), On> {
     places
 }
 
-/// What comes of a step, and the LV that may be gone or elsewhere after it.
+/// Applies a random change. Returns its result, and the LV that it may have removed or moved.
 fn step(
     random: &mut SeededRandom,
     group: &VolumeGroup,
@@ -90,7 +90,7 @@ fn step(
                 let back = abort(&moving, "pvmove0")?;
                 assert_eq!(back.lvs, group.lvs, "a move that was given up leaves all as it was");
                 let done = finish(&moving, "pvmove0")?;
-                // One change more than the others.
+                // A move takes one more commit than the other changes, so adjust the seqno.
                 Ok(VolumeGroup { seqno: group.seqno + 1, ..done })
             });
             (ended, Some(String::new()))
@@ -126,7 +126,7 @@ fn data_stay_where_they_are() {
             };
             for ((name, extent), on) in places(&now) {
                 let still = after.get(&(name.clone(), extent));
-                // Only a reduction leaves nothing there, and it leaves the beginning.
+                // Only a reduction unmaps extents, and it never unmaps the first one.
                 let is_same = still.map_or(extent > 0, |still| *still == on);
                 assert!(
                     is_same || may_go(&name),

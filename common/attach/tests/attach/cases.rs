@@ -1,4 +1,4 @@
-//! The cases.
+//! Test cases for attached devices.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -107,7 +107,7 @@ fn discards_and_flushes_reach_the_device() {
     run("blkdiscard", &["-o", "1048576", "-l", "32768", path]);
     assert_eq!(device.switches.zeroed_bytes.load(Ordering::Relaxed), 32768);
     run("blkdiscard", &["-z", "-o", "1081344", "-l", "4096", path]);
-    // An older NBD driver writes the zeroes itself.
+    // An older NBD driver sends zeroes as ordinary writes.
     let zeroed = device.switches.zeroed_bytes.load(Ordering::Relaxed);
     assert!(zeroed == 36864 || attached.backend == Backend::Nbd, "{zeroed} bytes were zeroed");
     let mut back = Buf::zeroed(65536);
@@ -133,7 +133,7 @@ fn errors_come_out_as_what_they_are() {
     let stage = Stage::new();
     let device = Device::new(64 << 20, 512);
     let attached = stage.attach("disk", device.clone());
-    // The NBD driver knows one error.
+    // The NBD driver reports every error as EIO.
     let only = (attached.backend == Backend::Nbd).then_some(libc::EIO);
     device.switches.faulty.store(true, Ordering::Relaxed);
     let file = direct(&attached.path, true);
@@ -208,7 +208,7 @@ fn attached_once_whoever_asks() {
 }
 
 fn force_ends_what_waits_for_ever() {
-    // From 256 file systems without a device on, the kernel has another name for a FUSE connection than its device number.
+    // With 256 or more deviceless file systems, the kernel's name for a FUSE connection differs from its device number.
     let _many: Vec<_> = (0..300).map(|_| mounted_nowhere()).collect();
     let stage = Stage::new();
     let device = Device::new(64 << 20, 512);
@@ -237,7 +237,7 @@ fn a_device_that_never_answers_is_not_attached() {
         return println!("an nbd device is attached without a question to it");
     }
     stage.attacher.detach("probe", false).unwrap();
-    // Nobody else's device on this machine has this size.
+    // An unusual size identifies this device on the host.
     let size = (64 << 20) + 137 * 512;
     let device = Device::new(size, 512);
     device.switches.stuck.store(true, Ordering::Relaxed);
@@ -255,14 +255,14 @@ fn a_device_that_never_answers_is_not_attached() {
     });
 }
 
-/// ext4 under a load that verifies what it reads, on a daemon that is killed and started again.
+/// Runs a verifying workload on ext4 while the daemon is killed and restarted.
 fn killed_under_load_it_goes_on() {
     let dir = tempfile::tempdir().unwrap();
     let image = dir.path().join("image");
     File::create(&image).unwrap().set_len(512 << 20).unwrap();
     let mut daemon = Daemon::start(dir.path(), &image);
     let device = daemon.device.clone();
-    // The NBD driver sends requests again after half a minute; FUSE at once, or not at all on an older kernel.
+    // The NBD driver resends requests after 30 s. FUSE resends them immediately, or never on an older kernel.
     let (kills, seconds) = if text(&device).starts_with("/dev/nbd") { (1, "50") } else { (4, "6") };
     let resends = seconds == "50" || daemon.resends();
     run("mkfs.ext4", &["-q", "-F", text(&device)]);
@@ -326,7 +326,7 @@ fn stopped_it_is_left_to_the_next_daemon() {
     run("e2fsck", &["-fn", text(&image)]);
 }
 
-/// The daemon and the process that keeps its devices are both killed: there is nothing to go on with.
+/// If both the daemon and the helper that holds its FUSE connections are killed, the attachment cannot be resumed.
 fn without_its_keeper_it_is_given_up() {
     let dir = tempfile::tempdir().unwrap();
     let image = dir.path().join("image");
@@ -337,7 +337,7 @@ fn without_its_keeper_it_is_given_up() {
         return println!("nobody keeps an nbd device but the kernel");
     }
     let first = daemon.keeper();
-    // Alone, it is replaced at once, and nothing is lost.
+    // If only the helper is killed, the daemon replaces it immediately, and nothing is lost.
     first.kill();
     wait_for("another keeper", || daemon.find_keeper().is_some_and(|k| k.pid != first.pid));
     daemon.kill();

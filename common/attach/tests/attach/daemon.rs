@@ -1,4 +1,4 @@
-//! A daemon with one file behind one attached device, to be killed.
+//! A minimal daemon that attaches one file as a block device, for tests to kill.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,8 @@ use testkit::wait::wait_for_state;
 
 use crate::tools::{Process, options, state, text};
 
-/// `daemon ROOT IMAGE` (`memory` is 1 GiB of it): says the path of the block device when it is attached, and stops when its input ends.
+/// Implements `daemon ROOT IMAGE`. The image `memory` is a 1 GiB memory device. Prints the block device's path once it is
+/// attached, and stops at the end of stdin.
 pub fn run(words: &[&str]) -> ExitCode {
     let [root, image] = words else { return ExitCode::from(2) };
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
@@ -31,13 +32,13 @@ pub fn run(words: &[&str]) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// The kernel takes the ring of a killed process apart in its own time, and the file's lock with it.
+/// Waits for the file's lock, because the kernel tears down a killed process's ring, and releases that lock, asynchronously.
 fn open(image: &Path) -> FileDevice {
     wait_for_state("the image is unlocked", || FileDevice::open(image, FileOptions::default()), Result::is_ok)
         .unwrap()
 }
 
-/// Such a daemon, from outside.
+/// A handle to a test daemon process.
 pub struct Daemon {
     child: Child,
     root: PathBuf,
@@ -49,7 +50,7 @@ impl Daemon {
         Daemon::spawn(Command::new("/proc/self/exe"), root, image)
     }
 
-    /// The same in a mount namespace of its own.
+    /// Starts the daemon in its own mount namespace.
     pub fn start_unshared(root: &Path, image: &Path) -> Daemon {
         let mut command = Command::new("unshare");
         command.arg("--mount").arg(std::env::current_exe().unwrap());
@@ -78,7 +79,7 @@ impl Daemon {
         self.child.wait().unwrap();
     }
 
-    /// Ends the keeping process and the daemon, so that the daemon cannot start another one.
+    /// Kills the `hold` helper and the daemon, in a way that keeps the daemon from starting another helper.
     pub fn kill_with(&mut self, keeper: &Process) {
         let daemon = Process { pid: self.child.id() as i32 };
         daemon.stop();
@@ -91,7 +92,7 @@ impl Daemon {
         assert!(self.child.wait().unwrap().success());
     }
 
-    /// Whether the kernel sends again what a killed daemon had read, as the daemon's own record says.
+    /// Whether the kernel resends the requests that a killed daemon had read, according to the daemon's attachment record.
     pub fn resends(&self) -> bool {
         let records = std::fs::read_dir(state(&self.root)).unwrap().flatten();
         let texts = records.filter_map(|r| std::fs::read_to_string(r.path()).ok());

@@ -1,4 +1,4 @@
-//! A memory device that can be told to fail, or to keep requests waiting.
+//! A memory device that can be set to fail or stall requests.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use block::{
     MemoryDevice, Op, Request, ResizeWatcher,
 };
 
-/// Every mebibyte from [`Device::FAULTS_AT`] on fails in its own way.
+/// Each MiB from [`Device::FAULTS_AT`] on fails with a different error.
 pub const KINDS: [(IoErrorKind, i32); 6] = [
     (IoErrorKind::Medium, libc::EIO),
     (IoErrorKind::NoSpace, libc::ENOSPC),
@@ -22,11 +22,11 @@ pub const KINDS: [(IoErrorKind, i32); 6] = [
 
 #[derive(Debug, Default)]
 pub struct Switches {
-    /// Requests wait for ever.
+    /// Requests never complete.
     pub stuck: AtomicBool,
-    /// Reads and writes fail by where they are.
+    /// Reads and writes fail depending on their offset.
     pub faulty: AtomicBool,
-    /// Requests that wait so.
+    /// The number of stalled requests.
     pub waiting: AtomicU64,
     pub lacks_discard: AtomicBool,
     pub flushes: AtomicU64,

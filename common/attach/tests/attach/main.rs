@@ -1,7 +1,6 @@
-//! Really attaches devices: needs root, /dev/fuse and loop devices, and fails where they are missing.
+//! Attaches real devices. The tests need root, /dev/fuse and loop devices, and fail without them.
 //!
-//! This program is three: the tests, the helper that attaching starts (as in the real binary), and a daemon that can be
-//! killed.
+//! This program has three roles: the tests, the attach helper (as in the real binary), and a daemon that tests can kill.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! The end of a mount namespace that has ext4 on an attached device.
+//! Tests the teardown of a mount namespace in which ext4 is mounted on an attached device.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +15,7 @@ pub const ALL: &[Case] = &[
     ("keeper_releases_a_device_that_only_its_namespace_has", || ends_namespace(false)),
 ];
 
-/// Until the test has failed and [`Cleanup`] runs, `sync` hangs on the whole machine.
+/// If the test deadlocks, `sync` hangs on the whole host until this timeout expires and [`Cleanup`] runs.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Aborts the FUSE connection and removes the loop device, however the test ends.

@@ -1,4 +1,4 @@
-//! What the cases share.
+//! Helpers shared by the test cases.
 
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -30,12 +30,12 @@ fn judge(program: &str, output: &Output) -> String {
     text
 }
 
-/// Runs a program that has to succeed; gives what it printed.
+/// Runs a program that must succeed, and returns its stdout.
 pub fn run(program: &str, arguments: &[&str]) -> String {
     judge(program, &command(program, arguments).output().unwrap())
 }
 
-/// A program that runs beside the test.
+/// A program that runs in the background.
 pub struct Background(String, Child);
 
 pub fn background(program: &str, arguments: &[&str]) -> Background {
@@ -44,7 +44,7 @@ pub fn background(program: &str, arguments: &[&str]) -> Background {
 }
 
 impl Background {
-    /// However it ends.
+    /// Waits for the program to exit, and ignores its status.
     pub fn ends(self) {
         self.1.wait_with_output().unwrap();
     }
@@ -54,7 +54,7 @@ impl Background {
     }
 }
 
-/// A mounted device; dropped, it is mounted no longer.
+/// A mounted device, which is unmounted on drop.
 pub struct Mount(TempDir);
 
 impl Mount {
@@ -71,21 +71,21 @@ impl Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        // Lazily where the test has failed: there may be no device any more that could take what is left to write.
+        // Unmount lazily if the test has failed, because the device may no longer exist to take the remaining writes.
         let how = if std::thread::panicking() { &["-l"][..] } else { &[] };
         let ended = command("umount", &[how, &[self.path()]].concat()).status();
         assert!(std::thread::panicking() || ended.unwrap().success(), "cannot unmount {}", self.path());
     }
 }
 
-/// A file system in memory that is there as long as it is held.
+/// Creates a detached tmpfs that exists as long as the descriptor is open.
 pub fn mounted_nowhere() -> OwnedFd {
     let context = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC).unwrap();
     fsconfig_create(&context).unwrap();
     fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty()).unwrap()
 }
 
-/// By which backend this run attaches: `PLINTH_ATTACH_BACKEND`, or what the attacher thinks best.
+/// Returns the backend named by `PLINTH_ATTACH_BACKEND`, or `None` to let the attacher choose.
 pub fn backend() -> Option<Backend> {
     let name = std::env::var("PLINTH_ATTACH_BACKEND").ok()?;
     Some(match name.as_str() {
@@ -99,7 +99,7 @@ pub fn options() -> Options {
     Options { backend: backend(), ..Options::default() }
 }
 
-/// An attacher with a root of its own. What it attached is detached at the end, by force.
+/// An attacher with its own root directory. On drop, it forcibly detaches its devices.
 pub struct Stage {
     pub home: Home,
     pub attacher: Attacher,
@@ -141,13 +141,13 @@ impl Process {
         rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
     }
 
-    /// Lets it run no further, until it is killed.
+    /// Stops the process with SIGSTOP.
     pub fn stop(&self) {
         let pid = rustix::process::Pid::from_raw(self.pid).unwrap();
         rustix::process::kill_process(pid, rustix::process::Signal::STOP).unwrap();
     }
 
-    /// The process whose arguments are these.
+    /// Finds the process whose command line ends with `arguments`.
     pub fn find(arguments: &[&str]) -> Option<Process> {
         let wanted: Vec<u8> = arguments.iter().flat_map(|a| a.bytes().chain([0])).collect();
         std::fs::read_dir("/proc").unwrap().flatten().find_map(|entry| {
@@ -158,7 +158,7 @@ impl Process {
     }
 }
 
-/// Where a daemon's records are.
+/// Returns the directory that holds a daemon's attachment records.
 pub fn state(root: &Path) -> PathBuf {
     root.join("run/plinth/attach")
 }

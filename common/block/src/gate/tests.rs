@@ -1,4 +1,4 @@
-//! What the layer does to single requests; and a model in which lives of a node follow each other on one disk.
+//! Tests how the I/O gate treats single requests, and runs a model of successive incarnations of a node on one disk.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -18,7 +18,7 @@ use crate::{
 
 const BLOCK: u64 = 512;
 
-/// Requests that are with the device, which takes its time.
+/// Requests that the slow device has received but not yet executed.
 #[derive(Default)]
 struct Held(RefCell<Vec<(Rc<dyn Channel>, Request)>>);
 
@@ -53,7 +53,7 @@ impl Channel for SlowChannel {
     }
 }
 
-/// How requests ended, by their tokens.
+/// The results of completed requests, by token.
 #[derive(Default)]
 struct Ended(RefCell<BTreeMap<u64, Result<(), IoErrorKind>>>);
 
@@ -91,7 +91,7 @@ impl Rig {
         channel.submit(request);
     }
 
-    /// One turn of the thread: what is with the device ends.
+    /// Runs one loop iteration, which completes all requests that the device holds.
     fn turn(&self) {
         self.context.calls.answer();
         for (memory, request) in self.held.0.take() {
@@ -139,7 +139,7 @@ fn a_frozen_gate_keeps_requests_in_order() {
     rig.turn();
     assert_eq!((rig.end_of(1), rig.end_of(2)), (None, Some(Err(IoErrorKind::Frozen))));
     assert!(rig.gate.set(GateState::Open { epoch: 1 }));
-    // It comes before the channel has heard of the move, and still after the others.
+    // This write arrives before the channel is notified that the gate has opened, but is still ordered after the others.
     rig.submit(&channel, 4, write(0, 4));
     let order: Vec<u8> = rig.held.0.borrow().iter().map(|(_, request)| request.bufs[0][0]).collect();
     assert_eq!(order, [1, 3, 4]);
@@ -232,26 +232,26 @@ fn a_channel_that_goes_holds_up_a_fence_as_long_as_its_requests() {
     assert!(settled.load(Ordering::Relaxed));
 }
 
-/// A way to get it wrong.
+/// A bug that is injected into the model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mutation {
     None,
-    /// Writes go to the device and past the gate.
+    /// Writes bypass the gate.
     Bypass,
-    /// The next life begins when the gate has moved, without waiting for what is under way.
+    /// The next incarnation starts as soon as the gate is fenced, without waiting for requests in flight.
     Hasty,
-    /// A life that is over may go on through a new channel.
+    /// A fenced incarnation continues through a new channel.
     Revived,
 }
 
-/// Lives of a node on one disk. Each is fenced before the next one begins, does not know it, and goes on writing.
+/// Successive incarnations of a node on one disk. Each is fenced before the next starts, does not know it, and keeps writing.
 struct Model {
     rig: Rig,
     random: SeededRandom,
     mutation: Mutation,
     channels: Vec<Rc<dyn Channel>>,
     epoch: u64,
-    /// A fence that is to be settled before the next life.
+    /// A fence that must drain before the next incarnation starts.
     fence: Option<Arc<AtomicBool>>,
     tokens: u64,
 }
@@ -284,7 +284,7 @@ impl Model {
         self.rig.submit(&self.channels[life], self.tokens, write(at, life as u8));
     }
 
-    /// The device does one of its requests. Whether the medium has now something of a life that is over.
+    /// Executes one request that the device holds. Returns whether it wrote data from a superseded incarnation.
     fn end_one(&mut self) -> bool {
         let mut held = self.rig.held.0.borrow_mut();
         if held.is_empty() {
@@ -321,14 +321,14 @@ impl Model {
         }
     }
 
-    /// A world that went wrong ends here.
+    /// Cleans up after a run that has found a violation.
     fn abandon(mut self) {
         self.channels.clear();
         self.rig.held.0.take().into_iter().for_each(|(_, request)| request.abandon());
         self.rig.context.completions.abandon();
     }
 
-    /// Whether the medium was kept from every life that was over.
+    /// Runs the model, and returns true if no superseded incarnation wrote to the disk.
     fn run(mut self) -> bool {
         for _ in 0..400 {
             match self.random.below(10) {

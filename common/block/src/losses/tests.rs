@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::*;
 use crate::{Buf, Channel, ChannelContext, Complete, CompletionQueue, Op, Request};
 
-/// A device of which a test says how each request ends, and when.
+/// A mock device for which the test decides when and how each request completes.
 #[derive(Default)]
 struct Bench {
     held: RefCell<Vec<Request>>,
@@ -47,7 +47,7 @@ impl Rig {
         self.channel.submit(request);
     }
 
-    /// Ends the oldest request.
+    /// Completes the oldest request.
     fn end(&self, result: Result<(), IoErrorKind>) -> Result<(), IoErrorKind> {
         let request = self.bench.held.borrow_mut().remove(0);
         self.bench.completions.push(request, result.map_err(IoError::new));
@@ -68,7 +68,7 @@ impl Rig {
         self.run(Request::flush())
     }
 
-    /// The device fails to write something back.
+    /// Simulates a writeback failure.
     fn lose(&self) {
         self.bench.news.set(Some(IoErrorKind::NoSpace.into()));
     }
@@ -92,7 +92,7 @@ fn a_flush_fails_until_what_was_lost_is_written_again() {
     rig.lose();
     assert_eq!([rig.flush(), rig.flush(), rig.flush()], [FULL; 3]);
     assert_eq!((rig.write(5, false), rig.write(1, false), rig.flush()), (Ok(()), Ok(()), FULL));
-    // With a flush under way already, it does not help.
+    // The rewrite does not help a flush that is already in flight.
     rig.submit(Request::flush());
     rig.submit(write(9, false));
     assert_eq!((rig.end(Ok(())), rig.end(Ok(()))), (FULL, Ok(())));
@@ -118,10 +118,10 @@ fn of_the_forced_requests_that_run_while_one_fails_none_succeeds() {
     let (a, b) = (Rig::of(&losses), Rig::of(&losses));
     [write(1, true), write(2, true), Request::flush()].into_iter().for_each(|r| a.submit(r));
     b.submit(write(3, true));
-    // The kernel tells the first that asks.
+    // The kernel reports the error only to the first caller.
     a.lose();
     assert_eq!((a.end(Ok(())), a.end(Ok(())), b.end(Ok(())), a.end(Ok(()))), (FULL, FULL, FULL, FULL));
-    // Nobody was told GOOD for lost data, so nothing is missed.
+    // None of the lost writes had completed successfully, so no loss remains pending.
     assert_eq!((b.write(3, true), b.flush()), (Ok(()), Ok(())));
 }
 
@@ -157,7 +157,7 @@ fn a_flush_that_nobody_waits_for_is_in_nobodys_way() {
     assert_eq!((b.flush(), b.write(2, false), b.flush()), (FULL, Ok(()), Ok(())));
 }
 
-/// Threads that write while a loss is noticed: each of their writes is among the lost, and nothing else is.
+/// Threads write while a loss is detected. Each of their writes must count as lost, and nothing else.
 #[test]
 fn threads_never_miss_a_loss() {
     for round in 0..200 {

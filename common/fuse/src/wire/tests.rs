@@ -10,7 +10,7 @@ const WRITE: u32 = 16;
 const INIT: u32 = 26;
 const BATCH_FORGET: u32 = 42;
 
-/// Bytes of a whole request.
+/// Encodes a complete request.
 fn request(opcode: u32, unique: u64, arguments: &[u8]) -> Vec<u8> {
     let len = (HEADER_BYTES + arguments.len()) as u32;
     let header =

@@ -1,4 +1,4 @@
-//! What servers say before the first request.
+//! Tests the NBD handshake against scripted servers.
 
 use std::io::{self, Cursor, Read, Write};
 

@@ -1,4 +1,4 @@
-//! The client against a server in memory that forgets, delays and lies.
+//! Tests the client against an in-memory server that loses writes, delays them, and sends invalid replies.
 #![allow(clippy::unwrap_used)]
 
 mod handshake;
@@ -78,7 +78,7 @@ fn another_export_is_refused() {
     w.connect();
 }
 
-/// A write that its server makes late, after the next connection has made it and a newer one.
+/// Makes the server execute an old connection's write late, after the next connection has resent that write and made a newer one.
 fn overtaken() -> World {
     let mut w = World::new(ALL);
     let old = w.submit(world::write(2, 2, 1, false));
@@ -163,7 +163,8 @@ fn uris() {
 }
 
 proptest! {
-    /// One user, with whatever a server offers, and breaks at any moment: the disk is what was answered, and a flush makes it durable.
+    /// Runs one user against any server feature set, with disconnects at any moment. The disk must match the completed requests,
+    /// and a flush must make them durable.
     #[test]
     fn breaks_change_nothing(
         flags in prop::sample::select(vec![ALL, Export::FLUSH, Export::FUA, 0]),

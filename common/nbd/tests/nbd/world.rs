@@ -1,4 +1,4 @@
-//! A client, and a server with a cache.
+//! An NBD client, and a simulated server with a write cache.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ pub struct World {
     pub client: Client,
     pub export: Export,
     pub now: Mono,
-    /// Commands that the server has, with their data.
+    /// The commands that the server has received, with their data.
     pub heard: Vec<(Asked, Vec<u8>)>,
     pub fails: Option<Kind>,
     cache: Vec<u8>,
@@ -37,7 +37,7 @@ pub struct World {
     submitted: u64,
 }
 
-/// In a buffer for each sector.
+/// Builds a write with one buffer per sector.
 pub fn write(at: u64, len: u64, byte: u8, fua: bool) -> Request {
     Request::write(at * 512, (0..len).map(|_| Buf::copy_of(&[byte; 512])).collect(), fua)
 }
@@ -46,7 +46,7 @@ pub fn read(at: u64, len: u64) -> Request {
     Request::read(at * 512, (0..len).map(|_| Buf::copy_of(&[0xee; 512])).collect())
 }
 
-/// The byte that each sector is full of.
+/// Returns the fill byte of each sector.
 pub fn sectors(request: &Request) -> Vec<u8> {
     assert!(request.bufs.iter().all(|buf| buf.iter().all(|byte| *byte == buf[0])));
     request.bufs.iter().map(|buf| buf[0]).collect()
@@ -121,7 +121,7 @@ impl World {
         }
     }
 
-    /// Gives what is read.
+    /// Executes a command, and returns the data if it is a read.
     pub fn make(&mut self, (asked, data): &(Asked, Vec<u8>)) -> Vec<u8> {
         let range = asked.offset as usize..asked.offset as usize + asked.len as usize;
         match asked.kind {
@@ -137,7 +137,7 @@ impl World {
         Vec::new()
     }
 
-    /// The newest command first, and its reply in odd pieces.
+    /// Executes the newest command, and delivers its reply in odd-sized pieces.
     pub fn answer_one(&mut self) -> bool {
         self.hear();
         let Some(command) = self.heard.pop() else { return false };

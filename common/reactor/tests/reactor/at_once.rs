@@ -1,4 +1,4 @@
-//! Reads and writes of files without a request, and lent pages on their way through a socket.
+//! Tests fast-path file reads and writes, which need no request, and zero-copy sends of lent pages through a socket.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -34,7 +34,7 @@ fn loan(channel: &dyn Channel, offset: usize) -> Loan {
     }
 }
 
-/// The first end has little room.
+/// Returns a connected socket pair. The first socket has a small send buffer.
 fn connected(ring: &Ring) -> (Rc<Handle>, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     rustix::net::sockopt::set_socket_recv_buffer_size(&listener, 32 << 10).unwrap();

@@ -1,4 +1,4 @@
-//! A device that lives on one thread, used from others.
+//! Tests a device that belongs to one reactor thread, and is used from other threads.
 
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
@@ -97,7 +97,7 @@ fn residents_are_asked_told_and_woken_in_time() {
     let woken = || counter.ask(limit, |c| c.woken);
     wait_for("the wakeup", || woken() != Ok(0));
     assert_eq!(woken(), Ok(1));
-    // What happens after a sleep does not happen at the time before it.
+    // An event after a sleep must not get a timestamp from before the sleep.
     std::thread::sleep(Duration::from_millis(50));
     let now = plinth_reactor::clock::now();
     assert!(counter.ask(limit, |c| c.heard).unwrap() >= now);

@@ -169,7 +169,7 @@ fn a_direct_file_behaves_like_memory() {
     let options = FileOptions { direct: true, block_bytes: 4096, ..FileOptions::default() };
     match FileDevice::open(probe.path(), options.clone()) {
         Ok(_) => (0..4).for_each(|seed| compare_with_memory(options.clone(), seed)),
-        // A memory file system may refuse O_DIRECT, and then says so at open.
+        // A memory file system may reject O_DIRECT, in which case the open fails.
         Err(e) => assert!(matches!(e, FileError::Open { .. }), "{e}"),
     }
 }
@@ -287,11 +287,11 @@ fn a_device_that_is_closed_can_be_opened_again_at_once() {
     }
 }
 
-/// A connection attempt into the void ends when it is cancelled, not after the minutes that the kernel gives it.
+/// An unanswered connection attempt ends when it is cancelled, not after the kernel's timeout of several minutes.
 #[test]
 fn an_attempt_to_connect_is_cancelled() {
     let ring = Ring::new().unwrap();
-    // A listener whose queue is full drops what comes: as silent as a host that is off.
+    // A listener with a full backlog drops new connections silently, like a host that is off.
     let listener =
         rustix::net::socket(rustix::net::AddressFamily::INET, rustix::net::SocketType::STREAM, None).unwrap();
     let any: std::net::SocketAddr = "127.0.0.1:0".parse().unwrap();
@@ -303,7 +303,7 @@ fn an_attempt_to_connect_is_cancelled() {
         ring.connect(&handle, token, address);
         handle
     };
-    // One or two are taken; the next hangs.
+    // One or two connections succeed, and the rest hang.
     let callers: Vec<_> = (0..8).map(call).collect();
     let mut connected = 0;
     let mut until = clock::now() + Duration::from_millis(300);
@@ -327,7 +327,7 @@ fn an_attempt_to_connect_is_cancelled() {
     }
 }
 
-/// What a peer has not got when its connection is cut never reaches it; a connection that owes nothing ends in order.
+/// Cutting a connection discards the data that the peer has not received. A connection without unsent data closes gracefully.
 #[test]
 fn a_cut_connection_sends_nothing_more() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -357,7 +357,7 @@ fn a_cut_connection_sends_nothing_more() {
     assert!(got.len() < sent, "all of {sent} bytes arrived");
 }
 
-/// The operations of a connection that is cut while its peer takes nothing come back.
+/// If a connection is cut while its peer is not reading, its pending operations complete.
 #[test]
 fn a_cut_connection_gives_its_buffers_back() {
     let ring = Ring::new().unwrap();
@@ -366,7 +366,7 @@ fn a_cut_connection_gives_its_buffers_back() {
     let peer = listener.accept().unwrap().0;
     let handle = Handle::new(&ring, std::os::fd::OwnedFd::from(caller));
     ring.receive(&handle, 1, RxBatch { direct: None, staging: Buf::zeroed(4096) });
-    // More than both kernels' buffers hold.
+    // More data than the socket buffers at both ends can hold.
     let mut batch = TxBatch { bufs: vec![Buf::zeroed(64 << 20)], ..TxBatch::default() };
     batch.put_piece(0, 0, 64 << 20);
     ring.send(&handle, 2, batch);

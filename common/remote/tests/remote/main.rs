@@ -1,4 +1,4 @@
-//! Names, and disks of a small NBD server on a socket of the machine.
+//! Tests remote disk names, and disks served by a small NBD server on a Unix socket.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 use std::io::{self, Read, Write};
@@ -20,13 +20,13 @@ struct State {
     cache: Vec<u8>,
     medium: Vec<u8>,
     is_down: bool,
-    /// The next flush is its end, and what it says after that.
+    /// If set, the server crashes at the next flush. The value says whether it stays down afterwards.
     dies_at_flush: Option<bool>,
     connections: u32,
     goodbyes: u32,
 }
 
-/// It takes one client at a time.
+/// An NBD server that serves one client at a time.
 struct Server {
     state: Arc<Mutex<State>>,
     name: String,
