@@ -1,4 +1,4 @@
-//! The packages make their manual pages from the program's help.
+//! Checks the help text from which the packages generate their manual pages.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::process::Command;

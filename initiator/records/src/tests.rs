@@ -1,4 +1,4 @@
-//! Every key of every record, there and back.
+//! Round-trip tests for every key of every record type.
 
 use proptest::prelude::*;
 
@@ -7,7 +7,7 @@ use crate::record::{Record, SetError, Show};
 use crate::value::Value;
 use crate::{Config, Discovery, Iface, InitiatorName, Node};
 
-/// A value that a key takes, from a number: the value's own refusals say what there is.
+/// Sets `value` to the first candidate derived from `seed` that it accepts.
 fn some_value(value: &mut dyn Value, seed: u32) -> bool {
     let words = [
         seed.to_string(),
@@ -52,7 +52,7 @@ proptest! {
         round::<Iface>(&seeds);
     }
 
-    /// Whatever a file says, it is read or refused, and what is read is written so that it is read again.
+    /// Any file is either parsed or rejected, and a parsed record survives being written and parsed again.
     #[test]
     fn any_text_is_read_or_refused(lines in prop::collection::vec(
         prop_oneof![

@@ -18,7 +18,7 @@ fn problems(text: &str) -> Vec<String> {
     reading(text).expect_err(text)
 }
 
-/// A resource with two hosts, and more in it.
+/// Returns a resource with two hosts, with `more` inserted in its body.
 fn pair(name: &str, number: u16, more: &str) -> String {
     format!(
         "resource {name} {{ device minor {number}; disk /dev/sd{number}; meta-disk internal; {more}\n\

@@ -15,7 +15,7 @@ impl Complete for Sink {
     }
 }
 
-/// One simulated node: a context, a channel, and what came back.
+/// A simulated node with its context, its channel and its completed requests.
 struct Node {
     device: FaultDevice,
     context: ChannelContext,
@@ -40,7 +40,7 @@ impl Node {
         self.sink.0.take()
     }
 
-    /// Submits, lets everything finish, and returns the request.
+    /// Submits a request, runs the device until it is idle, and returns the completed request.
     fn run(&self, request: Request) -> Request {
         self.submit(0, request);
         while let Some(at) = self.device.next_due() {
@@ -119,7 +119,7 @@ fn held_requests_finish_in_the_order_that_the_test_chooses() {
     let held = d.held();
     assert_eq!(held.iter().map(|h| h.channel).collect::<Vec<_>>(), [0, 1, 0]);
     assert!(a.done().is_empty() && d.next_due().is_none());
-    // The flush was asked before either write was answered: it covers neither.
+    // The flush was submitted before either write completed, so it covers neither.
     assert!(d.release(held[2].id) && !d.release(held[2].id));
     assert!(d.release(held[1].id));
     assert!(d.release_failed(held[0].id, IoErrorKind::Medium.into()));
@@ -298,10 +298,10 @@ fn torn_at_physical_blocks_never_within_one() {
     assert!(torn > 20 && logical > 20, "{torn} {logical}");
 }
 
-/// What a workload from a seed saw; `Err` is what the oracle found.
+/// A seeded random workload. Its methods return `Err` if the oracle finds a violation.
 struct Workload {
     device: FaultDevice,
-    /// The nodes see the disk through [`Losses`], which have news of it or not.
+    /// If set, the nodes access the disk through [`Losses`]. The value says whether the disk reports writeback errors to it.
     guarded: Option<bool>,
     nodes: Vec<Node>,
     oracle: Oracle,
@@ -337,7 +337,7 @@ impl Workload {
         }
     }
 
-    /// Nodes that are told the truth, whatever the disk forgets.
+    /// Creates a workload whose nodes must get accurate results, whatever the disk loses.
     fn guarded(config: FaultConfig, has_news: bool) -> Self {
         let mut w = Workload::new(config);
         w.oracle = w.oracle.strict();
@@ -346,7 +346,7 @@ impl Workload {
         w
     }
 
-    /// Opens the device anew.
+    /// Reopens the device through a new loss tracker.
     fn guard(&mut self) {
         let Some(has_news) = self.guarded else { return };
         let losses = Arc::new(Losses::default());
@@ -392,7 +392,7 @@ impl Workload {
 
     fn take(&mut self) -> Result<(), Violation> {
         let mut done: Vec<_> = self.nodes.iter().flat_map(Node::done).collect();
-        // What a failed flush evicted is seen by reads that finish with it: the failures come first.
+        // Reads that complete together with a failed flush can see its evictions, so process the failures first.
         done.sort_by_key(|(_, r)| (r.result.is_ok(), r.op == Op::Read));
         for (token, request) in done {
             let ok = request.result.is_ok();
@@ -477,7 +477,7 @@ proptest! {
     }
 }
 
-/// Every success of a flush or FUA write is true, whatever failed before and whoever was told.
+/// A successful flush or FUA write is always durable, regardless of earlier failures and of which caller saw them.
 #[test]
 fn a_disk_that_forgets_its_failures_is_guarded() {
     let run = |seed, has_news| Workload::guarded(config(seed), has_news).run(600, true);
@@ -488,7 +488,7 @@ fn a_disk_that_forgets_its_failures_is_guarded() {
     assert!(found > 5, "only {found} of 100 seeds miss the news");
 }
 
-/// How many of a hundred seeds the oracle finds something in.
+/// Returns the number of seeds, out of 100, for which the oracle finds a violation.
 fn found(prepare: impl Fn(&FaultDevice)) -> usize {
     let one = |seed| {
         let mut w = Workload::new(FaultConfig::harsh(BLOCKS * B, B as u32, seed));

@@ -1,4 +1,4 @@
-//! `iscsiadm` with sessions, call by call against what the real one said, while a played node daemon answers.
+//! Compares `iscsiadm`'s session commands, call by call, with the stock tool's output. A mock node daemon answers the requests.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 mod stage;
@@ -8,7 +8,7 @@ use base::Root;
 use plinth_initiator_adm::startup::{Place, Wanted, wanted};
 use stage::{GOLDENS, Stage};
 
-/// Host numbers are those of sessions here, and the kernel's own there.
+/// Masks host numbers, because Plinth uses session IDs while the stock tool prints the kernel's numbers.
 fn without_hosts(text: &str) -> String {
     let line = |l: &str| match l.trim_start() {
         t if t.starts_with("Host Number: ") => "\t\tHost Number: N\tState: running\n".to_owned(),
@@ -74,7 +74,7 @@ fn a_broken_record_takes_nothing_from_the_others() {
     let (code, out, err) = stage.run("-m node");
     assert_eq!((code, out.as_str()), (6, "10.0.2.2:3260,1 iqn.2020-01.com.example:b\n"));
     assert!(err.contains("10.0.2.2,3260,1/default: line 4: node.startup cannot be \"sometimes\""), "{err}");
-    // Nothing is lost by a change that is not possible, and a broken record can be deleted.
+    // A failed update leaves the record unchanged, and a broken record can be deleted.
     assert_eq!(stage.run("-m node -T iqn.2020-01.com.example:a -o update -n node.startup -v manual").0, 6);
     assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
     assert_eq!(stage.run("-m node -T iqn.2020-01.com.example:a -o delete").0, 0);
@@ -131,7 +131,7 @@ fn the_daemon_is_told_of_the_sessions_that_come_by_themselves() {
     assert!(wrong.logins.as_ref().unwrap_err().message.contains("node.session.auth.username"));
     assert_eq!(wrong.record, "iqn.2020-01.com.example:wrong at 10.0.2.2:3260 by default");
 
-    // What was there when a daemon ended comes back, unless its record is gone.
+    // Sessions that existed when the daemon exited are restored, unless their record was deleted.
     let left = ["manual", "deleted"].map(|target| Place {
         target: format!("iqn.2020-01.com.example:{target}"),
         host: "10.0.2.2".into(),
@@ -153,7 +153,7 @@ fn an_empty_record_harms_nothing() {
         assert_eq!(stage.run(&line).0, 0);
     }
     let path = stage.dir.path().join("etc/iscsi/nodes/iqn.2020-01.com.example:a/10.0.2.2,3260,1/default");
-    // As a power loss leaves it, on one file system or another.
+    // Depending on the file system, a power loss leaves the file empty or filled with zeroes.
     for left in [&b""[..], &[0; 4096]] {
         std::fs::write(&path, left).unwrap();
         let both = "10.0.2.2:3260,1 iqn.2020-01.com.example:a\n10.0.2.2:3260,1 iqn.2020-01.com.example:b\n";

@@ -1,4 +1,4 @@
-//! A node daemon that is played, and a root for it.
+//! A mock node daemon, and a root directory for it.
 
 use std::sync::{Arc, Mutex};
 
@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 pub const GOLDENS: &str = include_str!("goldens.txt");
 const PORT: u16 = 3260;
 
-/// A daemon that reaches the targets of the goldens: `a` with two disks, `b` with one and CHAP both ways, at 10.0.2.2 alone.
+/// A mock daemon that reaches the targets of the golden file, only at 10.0.2.2. Target `a` has two disks, and `b` has one disk
+/// and mutual CHAP.
 #[derive(Default)]
 pub struct Played {
     pub state: Mutex<State>,
@@ -25,7 +26,7 @@ pub struct State {
     disks: usize,
     attachments: Vec<Value>,
     pub found: Vec<Value>,
-    /// What logins asked for.
+    /// The login requests received.
     pub logins: Vec<Login>,
 }
 
@@ -62,7 +63,7 @@ impl State {
         Ok(json!({ "sid": self.last, "attached": [], "problems": [] }))
     }
 
-    /// Unit 0 is the controller.
+    /// LUN 0 is the controller.
     fn unit(&mut self, lun: u32) -> UnitView {
         let device = (lun > 0).then(|| {
             let letter = char::from(b'a' + u8::try_from(self.disks).unwrap());
@@ -147,7 +148,7 @@ impl Handler for Played {
     }
 }
 
-/// A root with a database and a played daemon.
+/// A root directory with a node database and a mock daemon.
 pub struct Stage {
     pub dir: tempfile::TempDir,
     pub played: Arc<Played>,

@@ -1,11 +1,11 @@
-//! What programs call that drive `iscsiadm`, in their order, and what they make of its answers.
+//! Replays the call sequences of programs that drive `iscsiadm`, and checks the output that they rely on.
 
 use crate::stage::Stage;
 
 const A: &str = "iqn.2020-01.com.example:a";
 const PORTAL: &str = "10.0.2.2:3260";
 
-/// Both outputs of a call that has to end with one of these codes.
+/// Runs a call that must exit with one of `codes`, and returns its stdout and stderr.
 #[track_caller]
 fn call(stage: &Stage, line: &str, codes: &[i32]) -> (String, String) {
     let (code, out, err) = stage.run(line);
@@ -17,7 +17,7 @@ fn found(stage: &Stage) {
     stage.finds(&[(A, "10.0.2.2")]);
 }
 
-/// OpenStack's os-brick takes a word on standard error for a failure, whatever the exit code.
+/// OpenStack's os-brick treats any output on stderr as a failure, whatever the exit code.
 #[test]
 fn openstack() {
     let stage = Stage::new();
@@ -52,7 +52,7 @@ fn openstack() {
     assert_eq!(call(&stage, "-m node", &[21]).0, "");
 }
 
-/// Kubernetes' csi-lib-iscsi makes a record beside the one that it discovered, and has one session afterwards.
+/// Kubernetes' csi-lib-iscsi creates a record in addition to the discovered one, and must end up with one session.
 #[test]
 fn kubernetes_csi() {
     let stage = Stage::new();
@@ -77,7 +77,7 @@ fn kubernetes_csi() {
     call(&stage, &format!("-m node -T {A} -o delete"), &[0]);
 }
 
-/// The kubelet copies an interface by what is shown of it, value by value, under a name with colons.
+/// The kubelet copies an interface value by value from its `show` output, to a name that contains colons.
 #[test]
 fn kubelet() {
     let stage = Stage::new();
@@ -106,7 +106,7 @@ fn kubelet() {
     call(&stage, &format!("{copy} -o delete"), &[0]);
 }
 
-/// Ansible's open_iscsi takes a line of more than two words for an error.
+/// Ansible's open_iscsi treats a line with more than two words as an error.
 #[test]
 fn ansible() {
     let stage = Stage::new();
@@ -134,8 +134,8 @@ fn ansible() {
     call(&stage, &format!("{node} --logout"), &[0]);
 }
 
-/// libvirt finds its interface by the last of the values in a line, and a session by its second and fourth word; Proxmox asks for
-/// the same things.
+/// libvirt finds its interface by the last value in a line, and a session by the second and fourth words. Proxmox makes the same
+/// calls.
 #[test]
 fn libvirt_and_proxmox() {
     let stage = Stage::new();

@@ -1,4 +1,4 @@
-//! One thing at a time, on a unit that does everything at once.
+//! Tests one feature at a time, on a LUN that completes everything immediately.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,24 +12,24 @@ use world::FaultConfig;
 use super::target::{LUN, Target, fill};
 use crate::*;
 
-/// A disk, its target, and sessions that answer at once.
+/// A disk, its target, and sessions that reply immediately.
 pub(crate) struct Rig {
     pub(crate) target: Target,
     pub(crate) disk: Disk,
     pub(crate) now: Mono,
     pool: Pool,
-    /// The target's session of each path, while it is up.
+    /// For each path that is up, its session on the target.
     sessions: Vec<Option<u64>>,
     pub(crate) finished: Vec<(Request, Result<(), IoError>)>,
     pub(crate) events: Vec<String>,
-    /// What comes in place of the unit's answers to the next commands, where there is something.
+    /// Replies that replace those of the LUN for the next commands. `None` passes a command through to the LUN.
     pub(crate) script: VecDeque<Option<Outcome>>,
-    /// Answers of the script are held back, as long as this holds.
+    /// While this is set, replies are held back.
     pub(crate) hold: bool,
     held: Vec<(u64, Completed)>,
-    /// Paths that commands took.
+    /// The path that each command took.
     pub(crate) taken: Vec<u32>,
-    /// How resets end.
+    /// The outcome of every reset.
     pub(crate) resets: Reset,
 }
 
@@ -189,7 +189,7 @@ impl Rig {
         self.run();
     }
 
-    /// An earlier disk left something at the path's session.
+    /// Tells the disk that an earlier disk may have left writes on the path's session.
     pub(crate) fn expect_stale_writes(&mut self, path: u32) {
         self.disk.expect_stale_writes(cx!(self), PathId(path));
     }
@@ -204,21 +204,21 @@ impl Rig {
         self.run();
     }
 
-    /// Gives the answers that were held back.
+    /// Delivers the replies that were held back.
     pub(crate) fn let_go(&mut self) {
         for (token, completed) in std::mem::take(&mut self.held) {
             self.disk.completed(cx!(self), token, completed);
         }
     }
 
-    /// Gives the answer that was held back last.
+    /// Delivers the reply that was held back last.
     pub(crate) fn let_go_last(&mut self) {
         let (token, completed) = self.held.pop().expect("an answer that is held back");
         self.disk.completed(cx!(self), token, completed);
         self.run();
     }
 
-    /// Lets time pass.
+    /// Advances time, and runs the timers that become due.
     pub(crate) fn wait(&mut self, time: Duration) {
         let until = self.now + time;
         loop {
@@ -300,7 +300,7 @@ fn errors_have_their_kinds() {
     rig.target.device.clear(id);
     rig.target.unit.update(&scsi::LuChange { read_only: Some(true), ..Default::default() }).unwrap();
     assert_eq!(rig.write(0, 512, 1).unwrap_err().kind, IoErrorKind::ReadOnly);
-    // The unit's attention told that its mode parameters changed.
+    // A unit attention reported that the mode parameters changed.
     assert!(rig.disk.info().features.read_only);
     assert_eq!(rig.events, ["changed"]);
 }

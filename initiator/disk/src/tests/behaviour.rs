@@ -1,4 +1,4 @@
-//! What a unit may answer, and what becomes of the request.
+//! Tests how each possible reply from a LUN affects the request.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ fn write(offset: u64, fill: u8) -> Request {
     Request::write(offset, Bufs::from_iter([Buf::copy_of(&[fill; 512])]), false)
 }
 
-/// How the only request that was submitted ended.
+/// Returns the result of the only submitted request.
 #[track_caller]
 fn end(rig: &mut Rig) -> Result<(), IoErrorKind> {
     assert_eq!(rig.finished.len(), 1, "{:?}", rig.disk);
@@ -66,7 +66,7 @@ fn another_path_has_the_medium() {
     }
 }
 
-/// One of two nodes started again, and its replicated device is to read alone for a moment.
+/// Models two nodes, one of which has restarted, so that its replicated device is briefly read-only.
 #[test]
 fn a_unit_that_is_protected_on_one_path_takes_writes() {
     let mut rig = rig(2);
@@ -76,7 +76,7 @@ fn a_unit_that_is_protected_on_one_path_takes_writes() {
     rig.up(0);
     rig.target.unit.update(&protect(false)).unwrap();
     assert_eq!(rig.write(0, 512, 1), Ok(()));
-    // On all of them it is.
+    // If the LUN is write-protected on all paths, the write fails.
     rig.target.unit.update(&protect(true)).unwrap();
     (0..2).for_each(|path| {
         rig.down(path);
@@ -129,7 +129,7 @@ fn what_passes_is_tried_again() {
 
 #[test]
 fn not_for_ever() {
-    // How often, or for how long, it is tried; and what the user hears.
+    // Retries are limited by count or by time. Each case names the error that the caller then gets.
     for (answer, kind) in [
         (says(Status::Busy), IoErrorKind::TimedOut),
         (check(0x2, 0x0401), IoErrorKind::TimedOut),
@@ -169,7 +169,7 @@ fn a_path_that_is_lost_costs_a_retry_on_another() {
     assert!(rig.taken.contains(&0) && rig.taken.contains(&1), "both are used again: {:?}", rig.taken);
 }
 
-/// The target may still do what it got on the lost session.
+/// The target may still execute commands that it received on the lost session.
 #[test]
 fn a_lost_write_is_repeated_once_the_unit_was_reset() {
     let mut rig = rig(1);
@@ -248,7 +248,7 @@ fn a_reset_ends_what_others_wait_for() {
 fn access_states_are_followed() {
     let mut rig = rig(2);
     rig.target.unit.set_access_state(1, AccessState::ActiveNonOptimized, false);
-    // The first command hears of the change.
+    // The first command receives the unit attention for the change.
     rig.read(0, 512);
     rig.taken.clear();
     (0..10).for_each(|_| drop(rig.read(0, 512)));
@@ -337,7 +337,7 @@ fn what_a_flush_had_no_space_for_is_written_again() {
     let mut rig = rig(1);
     rig.write(0, 512, 1).unwrap();
     rig.opcodes();
-    // The unit may have dropped it, and say that all is well the next time.
+    // The LUN may have dropped the data, and report success for the next flush.
     rig.script.push_back(check(0x7, 0x2707));
     assert_eq!(rig.one(Request::flush()).1.map_err(|e| e.kind), Err(IoErrorKind::NoSpace));
     rig.one(Request::flush()).1.unwrap();
@@ -364,7 +364,7 @@ fn what_is_kept_is_bounded() {
 
 #[test]
 fn a_unit_that_says_more_than_it_can() {
-    // UNMAP is refused, and WRITE SAME.
+    // The LUN rejects UNMAP, and then WRITE SAME.
     let mut rig = rig(1);
     rig.script.extend([check(0x5, 0x2000), None]);
     assert_eq!(rig.one(Request::new(Op::Discard, 0, 4096)).1, Ok(()));
@@ -404,7 +404,7 @@ fn the_last_path_takes_its_requests_with_it() {
 fn a_reset_does_not_wait_for_what_it_ended() {
     let mut rig = rig(2);
     rig.write(0, 512, 1).unwrap();
-    // Two commands that no answer comes to, one on each path.
+    // Two commands that get no reply, one on each path.
     rig.script.extend([Some(Outcome::TimedOut), Some(Outcome::TimedOut)]);
     rig.hold = true;
     rig.submit(read(0));
@@ -429,7 +429,7 @@ fn what_is_written_again_comes_before_what_is_newer() {
     rig.hold = true;
     rig.script.push_back(check(0x6, 0x2900));
     rig.submit(read(0));
-    // Both are written again. The unit tells of the reset with the second one, and still has the first.
+    // Both writes are resent. The LUN reports the reset in reply to the second, while the first is still in flight.
     rig.script.extend([None, check(0x6, 0x2902)]);
     rig.let_go_last();
     rig.hold = false;
@@ -444,7 +444,7 @@ fn what_is_written_again_comes_before_what_is_newer() {
     assert_eq!(rig.read(0, 1024), [2; 1024]);
 }
 
-/// A unit whose disk hangs is reset again and again, and each path tells of it.
+/// A LUN whose disk hangs is reset repeatedly, and every path reports each reset.
 #[test]
 fn losses_before_anything_was_written_again_give_nothing_up() {
     let mut rig = rig(2);

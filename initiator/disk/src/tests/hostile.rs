@@ -1,4 +1,4 @@
-//! A target that answers anything at all: nothing panics, nothing stands still, and every request ends once.
+//! Tests against a target that sends arbitrary replies. Nothing may panic or hang, and every request must complete exactly once.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -24,7 +24,7 @@ impl Complete for Users {
     }
 }
 
-/// Answers to `command` that are sometimes what they should be.
+/// Returns a reply to `command` that is only sometimes correct.
 fn answer(random: &mut SeededRandom, command: Command, honest: &mut Target, session: u64) -> Completed {
     let honesty = random.below(8);
     let mut sense = smallvec::SmallVec::new();
@@ -127,7 +127,7 @@ fn world(seed: u64) {
             _ => {}
         }
     }
-    // Whatever it was, it ends with the paths.
+    // Whatever the state, all requests must complete once the paths have failed.
     for path in 0..2 {
         disk.path_failed(&mut cx, PathId(path));
     }

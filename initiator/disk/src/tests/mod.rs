@@ -1,4 +1,4 @@
-//! The machine against Plinth's own logical units on a disk with a volatile cache.
+//! Tests the disk state machine against Plinth's own logical units, on a disk with a volatile cache.
 
 mod basics;
 mod behaviour;

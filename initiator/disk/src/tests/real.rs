@@ -1,4 +1,4 @@
-//! What other targets say of their units, as it was recorded.
+//! Scans LUNs using replies that were recorded from other targets.
 
 use base::Mono;
 use block::Pool;
@@ -76,7 +76,7 @@ fn lio() {
     assert_eq!(info.designator, "360014055f3c1b2a11112222333344445");
     assert_eq!((&*info.vendor, &*info.product, &*info.revision), ("LIO-ORG", "FILEIO", "4.0"));
     assert_eq!(info.serial, "5f3c1b2a-1111-2222-3333-444455556666");
-    // It answers MODE SENSE with its write cache on, has UNMAP, and says that it leaves anything in unmapped blocks.
+    // LIO reports an enabled write cache in MODE SENSE, supports UNMAP, and does not promise zeroes in unmapped blocks.
     assert!(info.features.volatile_cache && info.fua && info.features.discard && !info.write_same_unmaps);
     assert!(!info.features.maps && info.unmap_bytes_max > 0);
     assert_eq!(info.access, Some((Access::Optimized, 0)));

@@ -1,4 +1,4 @@
-//! A target without a transport: a logical unit of target/scsi on a disk that takes its time and forgets.
+//! A target without a transport: a target/scsi logical unit on a disk with latency and a volatile cache.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use scsi::{
 };
 use world::{FaultConfig, FaultDevice};
 
-/// The LUN field of the unit: number 1.
+/// The LUN field for LUN 1.
 pub(crate) const LUN: u64 = 1 << 48;
 
 struct Luns(Vec<u64>);
@@ -40,13 +40,13 @@ impl Complete for Sink {
 struct Running {
     session: u64,
     task: Task,
-    /// Its last operation may still be on the disk.
+    /// The task was aborted, but its last operation may still be in flight on the disk.
     aborted: bool,
     forgotten: bool,
     on_disk: bool,
 }
 
-/// An answer: of which command, and what.
+/// A reply, with the session and token of its command.
 pub(crate) struct Answer {
     pub(crate) session: u64,
     pub(crate) token: u64,
@@ -54,7 +54,7 @@ pub(crate) struct Answer {
     pub(crate) data: Vec<u8>,
 }
 
-/// See the module.
+/// One logical unit with its simulated disk, sessions and running tasks.
 pub(crate) struct Target {
     pub(crate) unit: Arc<LogicalUnit>,
     pub(crate) device: FaultDevice,
@@ -62,7 +62,7 @@ pub(crate) struct Target {
     completions: CompletionQueue,
     pool: Pool,
     sink: Rc<Sink>,
-    /// By nexus.
+    /// The sessions, by nexus ID.
     sessions: BTreeMap<u64, ItNexusLun>,
     tasks: BTreeMap<u64, Running>,
     next: u64,
@@ -70,7 +70,7 @@ pub(crate) struct Target {
     woken: Arc<Mutex<Vec<u64>>>,
     pub(crate) answers: Vec<Answer>,
     pub(crate) now: Mono,
-    /// CDBs that came, for tests that look at them.
+    /// The CDBs received, for tests to inspect.
     pub(crate) log: Vec<[u8; 16]>,
 }
 
@@ -97,7 +97,7 @@ impl Target {
         }
     }
 
-    /// A login through portal group `group`.
+    /// Logs in through portal group `group`, and returns the session ID.
     pub(crate) fn login(&mut self, group: u16) -> u64 {
         self.next += 1;
         let nexus = Nexus {
@@ -112,14 +112,14 @@ impl Target {
         self.next
     }
 
-    /// The end of a session: its tasks are aborted.
+    /// Ends a session, and aborts its tasks.
     pub(crate) fn logout(&mut self, session: u64) {
         self.abort(|r| r.session == session);
         self.sessions.remove(&session);
         self.unit.detach(NexusId(session));
     }
 
-    /// The end of a session's connection, as with stock tgt: nothing more comes on it, and its tasks go on.
+    /// Closes a session's connection as stock tgt does: no new commands arrive, but its tasks keep running.
     pub(crate) fn close(&mut self, session: u64) {
         self.sessions.remove(&session);
     }
@@ -131,23 +131,23 @@ impl Target {
         });
     }
 
-    /// Aborts everything.
+    /// Aborts all tasks.
     pub(crate) fn abort_all(&mut self) {
         self.abort(|_| true);
     }
 
-    /// Everything that runs is gone, and nobody is left to hear how it ended.
+    /// Aborts all tasks, and discards the results of their disk operations.
     pub(crate) fn lose_power(&mut self) {
         self.abort_all();
         self.tasks.values_mut().for_each(|r| r.forgotten = true);
     }
 
-    /// Whether an aborted task still has the disk.
+    /// Whether an aborted task still has an operation in flight on the disk.
     pub(crate) fn is_settling(&self) -> bool {
         self.tasks.values().any(|r| r.aborted)
     }
 
-    /// Takes a command; its buffers stay with the initiator.
+    /// Starts a command. The initiator keeps the command's buffers.
     pub(crate) fn command(&mut self, session: u64, token: u64, command: &Command) {
         self.log.push(command.cdb);
         let len = match command.cdb[0] >> 5 {
@@ -167,7 +167,7 @@ impl Target {
             }
         }
         let inventory = Luns(vec![LUN]);
-        // REPORT LUNS goes to LUN 0, where nothing else is.
+        // REPORT LUNS is sent to LUN 0, which has no logical unit.
         if command.lun != LUN && command.cdb[0] != 0xa0 {
             let reply = scsi::no_such_lun(&taken, &inventory);
             return self.answer(session, token, reply);
@@ -242,7 +242,7 @@ impl Target {
         self.channel.submit(request);
     }
 
-    /// Lets time pass, and goes on with what the disk finished.
+    /// Advances time, and resumes the tasks whose disk operations have completed.
     pub(crate) fn advance(&mut self, now: Mono) {
         self.now = now;
         self.device.advance(now);

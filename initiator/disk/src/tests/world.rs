@@ -1,5 +1,5 @@
-//! A world from one seed: users, a disk, paths and a target that fail in every way that is allowed, and an oracle that
-//! knows what each block may hold.
+//! A seeded simulation of users, a disk, its paths and a target, which fail in every permitted way. An oracle knows what each
+//! block may hold.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,40 +28,40 @@ use crate::*;
 const BLOCK: u64 = 512;
 /// SYNCHRONIZE CACHE (10), as the initiator sends it.
 const SYNCHRONIZE_CACHE: u8 = 0x35;
-/// Few, so that requests meet.
+/// The disk is small, so that requests overlap.
 const BLOCKS: u64 = 48;
-/// What the target still gets on a connection that the initiator lost reaches it within this time.
+/// Commands on a connection that the initiator has lost reach the target within this time, if at all.
 const ARRIVALS: Duration = Duration::from_millis(900);
-/// Within this time after the last trouble everything has to be over.
+/// All requests must complete within this time after the last fault.
 const PATIENCE: Duration = Duration::from_secs(400);
 
-/// What a seed makes of a world.
+/// The parameters of one simulation run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
     pub(crate) seed: u64,
     pub(crate) requests: u32,
-    /// Others write too: nothing may be written again.
+    /// Other initiators also write to the LUN, so no write may be resent.
     pub(crate) shared: bool,
 }
 
 struct Flight {
     command: Command,
-    /// The unit has seen it.
+    /// The command has reached the LUN.
     arrived: bool,
-    /// A reset ended it: no answer comes.
+    /// A reset has aborted the command, so no reply will come.
     ended: bool,
 }
 
 #[derive(Default)]
 struct Link {
-    /// The session, as long as the initiator has it.
+    /// The current session, until the initiator loses it.
     session: Option<u64>,
-    /// What the target still has of earlier ones.
+    /// Earlier sessions that still exist on the target.
     old: Vec<u64>,
     flights: BTreeMap<u64, Flight>,
     arrival: Mono,
     answer: Mono,
-    /// Counts the times that it went up or down, so that old plans for it are void.
+    /// Incremented whenever the path goes up or down, to invalidate events that were scheduled earlier.
     turn: u32,
     failed: bool,
 }
@@ -69,19 +69,19 @@ struct Link {
 enum Event {
     /// A command reaches the target.
     Arrive { session: u64, token: u64, command: Command },
-    /// An answer reaches the initiator.
+    /// A reply reaches the initiator.
     Answer { path: usize, session: u64, token: u64, outcome: Outcome, data: Vec<u8> },
-    /// A user asks for something.
+    /// A user submits a request.
     Ask,
-    /// Something goes wrong.
+    /// A fault is injected.
     Trouble,
     /// The initiator logs in again.
     Up { path: usize, turn: u32 },
-    /// The replacement time is over.
+    /// The replacement timeout expires.
     Fail { path: usize, turn: u32 },
-    /// The path leads to the medium again.
+    /// The path's ALUA state returns to active/optimized.
     Access { path: usize },
-    /// The unit is reset: the answer, once nothing is left of what was running.
+    /// The reply to a LUN reset, which is sent once all aborted tasks have ended.
     Reset { path: usize, session: Option<u64>, token: u64 },
 }
 
@@ -89,12 +89,13 @@ enum Asked {
     Read(ReadToken),
     Write(WriteToken),
     Discard(WriteToken),
-    /// With what was owed, and how many losses had been told of, and had happened, when it was asked.
+    /// Also records the state at submission: the lost blocks, the number of losses reported, and the number of losses that had
+    /// occurred.
     Flush(FlushToken, BTreeSet<u64>, u32, u32),
     Map,
 }
 
-/// What was found to be wrong.
+/// A violation that a simulation run found.
 pub(crate) struct Found {
     plan: Plan,
     what: String,
@@ -121,32 +122,32 @@ struct World {
     asked: BTreeMap<u64, Asked>,
     left: u32,
     troubles: u32,
-    /// Errors may reach users: all paths failed for good at some time, or the medium did.
+    /// Users may see errors, because at some point all paths failed permanently or the medium failed.
     may_fail: bool,
-    /// Times that something was lost, and how many of these a failed flush told of.
+    /// The number of data losses. `told` counts those that a failed flush has reported.
     losses: u32,
     told: u32,
-    /// What the unit says of itself, by path.
+    /// The scan result for the LUN on each path.
     infos: Vec<UnitInfo>,
-    /// The target has no unit attention for a new session, as some have none.
+    /// The target raises no unit attention for a new session, like some real targets.
     quiet: bool,
-    /// The unit does not know FUA.
+    /// The LUN does not support FUA.
     no_fua: bool,
-    /// A login does not end what the target still does of the session before, as with stock tgt.
+    /// A login does not abort the tasks of the previous session, as with stock tgt.
     lax: bool,
-    /// The target refuses resets.
+    /// The target rejects resets.
     refuses: bool,
-    /// Blocks whose last write went with a cache: a flush has to own up to that.
+    /// Blocks whose last write was lost with the cache. A flush must report their loss.
     owed: BTreeSet<u64>,
     discarded: BTreeSet<u64>,
-    /// When each block's last write was answered, on the scale of requests' numbers.
+    /// For each block, the latest request number at the time that its last write completed.
     answered: BTreeMap<u64, u64>,
     users: Rc<User>,
     ending: bool,
     trace: Trace,
 }
 
-/// Where requests come back to.
+/// Receives completed requests.
 #[derive(Default)]
 struct User(Cell<Option<(u64, Request)>>);
 
@@ -178,10 +179,10 @@ fn us(n: u64) -> Duration {
     Duration::from_micros(n)
 }
 
-/// Runs a world to its end.
+/// Runs one simulation to completion.
 pub(crate) fn run(plan: Plan) -> Result<(), Box<Found>> {
     World::new(plan, Words::None).live().map_err(|_| {
-        // Once more, with words: it is the same world.
+        // Repeat the same deterministic run with tracing enabled.
         let mut world = World::new(plan, Words::Keep);
         let what = world.live().expect_err("the same seed gives the same world");
         Box::new(Found { plan, what, trace: std::mem::take(&mut world.trace) })
@@ -255,7 +256,7 @@ impl World {
         world
     }
 
-    /// Between `min` and `max` microseconds from now.
+    /// Schedules `event` between `min` and `max` microseconds from now.
     fn soon(&mut self, min: u64, max: u64, event: Event) {
         self.time.after(self.random.time(us(min), us(max)), event);
     }
@@ -292,7 +293,7 @@ impl World {
         }
     }
 
-    /// All is well from now on: every block is read, and everything flushed.
+    /// Clears all faults, then reads every block and flushes.
     fn end(&mut self) {
         self.ending = true;
         self.target.device.clear_all();
@@ -310,7 +311,7 @@ impl World {
         self.submit(flush, Request::flush());
     }
 
-    /// What the last flush covered outlives a crash.
+    /// Checks that everything that the last flush covered survives a crash.
     fn judge(&mut self) -> Result<(), String> {
         self.target.device.crash_with(CrashPolicy::LoseAll, InFlight::Fail);
         for block in 0..BLOCKS {
@@ -346,7 +347,7 @@ impl World {
             let link = &mut self.links[path];
             link.answer = link.answer.max(self.time.now() + delay);
             let mut at = link.answer;
-            // Of several connections, one may hold an answer up.
+            // With several connections, one of them may delay a reply.
             let flush = link.flights.get(&a.token).is_some_and(|f| f.command.cdb[0] == SYNCHRONIZE_CACHE);
             if flush && self.plan.seed.is_multiple_of(4) && !is_attention(&a.outcome) {
                 at = at + us(self.random.below(2000));
@@ -382,7 +383,7 @@ impl World {
                     trace!(self, "path {path} failed");
                     self.links[path].failed = true;
                     if self.links.iter().all(|l| l.failed) {
-                        // What no flush covered is given up, and the next flush says so.
+                        // Unflushed writes are discarded, and the next flush reports the loss.
                         self.may_fail = true;
                         self.losses += 1;
                         self.oracle.doubt();
@@ -399,7 +400,7 @@ impl World {
         Ok(())
     }
 
-    /// Waits for what the reset ended, and then answers.
+    /// Replies to a reset once the tasks that it aborted have ended.
     fn reset_answered(&mut self, path: usize, session: Option<u64>, token: u64) {
         if self.links[path].session != session || session.is_none() {
             return self.disk.reset_done(cx!(self), token, Reset::Lost);
@@ -415,7 +416,7 @@ impl World {
         self.disk.reset_done(cx!(self), token, Reset::Done);
     }
 
-    /// The session completes what the target ended without an answer.
+    /// Completes the commands that the target aborted without a reply, as the session would.
     fn end_silent(&mut self, path: usize) {
         let ended: Vec<u64> = self.links[path].flights.iter().filter(|f| f.1.ended).map(|f| *f.0).collect();
         ended.into_iter().for_each(|token| self.answer(path, token, Outcome::Aborted, &[]));
@@ -427,7 +428,7 @@ impl World {
         let mut bufs = flight.command.data.into_bufs();
         fill(&mut bufs, data);
         if self.no_fua && flight.command.cdb[0] == 0x1a && !data.is_empty() {
-            // DPOFUA
+            // Clear the DPOFUA bit.
             bufs[0][2] &= !0x10;
         }
         self.disk.completed(cx!(self), token, Completed { outcome, bufs });
@@ -454,14 +455,14 @@ impl World {
         Ok(())
     }
 
-    /// The unit forgets what it was doing, and sends no answers; the initiator finds out.
+    /// Resets the LUN, which aborts its tasks without replying. The initiator notices through timeouts.
     fn reset(&mut self, kind: ResetKind) {
         self.target.abort_all();
         self.target.unit.reset(kind);
         for path in 0..self.links.len() {
             let link = &mut self.links[path];
             let Some(session) = link.session else { continue };
-            // Answers that are on their way arrive all the same, and before that.
+            // Replies that are already in transit still arrive, before the timeouts.
             let at = link.answer.max(self.time.now()) + Duration::from_secs(1);
             let lost = link.flights.iter_mut().filter(|f| f.1.arrived);
             let lost: Vec<u64> = lost.map(|(token, flight)| (*token, flight.ended = true).0).collect();
@@ -492,7 +493,7 @@ impl World {
         // Commands of one session arrive in order (RFC 7143 4.2.2.1).
         link.arrival = link.arrival.max(self.time.now() + us(5 + self.random.below(50)));
         let mut at = link.arrival;
-        // A write begins once its data are there, and those behind it do not wait for that.
+        // A write starts once its data has arrived, and later commands do not wait for it.
         if matches!(copy.data, Data::Out(_)) && !self.plan.shared && self.random.one_in(4) {
             at = at + us(self.random.below(20_000));
         }
@@ -559,7 +560,7 @@ impl World {
         };
         let Some(asked) = self.asked.remove(&id) else { return Err(format!("request {id} finished twice")) };
         trace!(self, "user has {id}: {request:?}");
-        // A flush that fails tells of a loss, and only those that were asked before that do it again.
+        // A failed flush reports a loss. Only flushes that were submitted before that report may report the same loss again.
         let excused = matches!(asked, Asked::Flush(_, _, told, _) if self.losses > told);
         if let Err(e) = result
             && !self.may_fail
@@ -586,14 +587,14 @@ impl World {
             }
             Asked::Discard(token) => {
                 self.oracle.discard_done(token);
-                // Nobody needs them any more: no flush has to own up to them.
+                // Discarded blocks are no longer needed, so no flush has to report their loss.
                 let blocks = request.offset / BLOCK..(request.offset + request.len) / BLOCK;
                 self.owed.retain(|b| !blocks.contains(b));
                 self.discarded.extend(blocks);
             }
             Asked::Flush(token, owed, _, losses) => {
                 if result.is_err() {
-                    // Of one that came after it was asked, another may tell.
+                    // A loss that occurred after this flush was submitted may still be reported by another flush.
                     self.told = self.told.max(losses);
                 }
                 if result.is_err() {
@@ -612,7 +613,7 @@ impl World {
     }
 }
 
-/// The first seed of these whose world is not as it should be.
+/// Returns the violation of the first seed that fails, if any.
 fn first(seeds: std::ops::Range<u64>, shared: bool) -> Option<Box<Found>> {
     seeds.into_iter().find_map(|seed| run(Plan { seed, requests: 150, shared }).err())
 }
@@ -631,7 +632,7 @@ fn a_shared_unit_is_told_of_losses() {
     }
 }
 
-/// Each rule, left out, is missed by a world of one kind or the other.
+/// Disabling any one rule must cause a violation in either the shared or the exclusive simulation.
 #[test]
 fn every_rule_is_needed() {
     for rule in Rule::ALL {

@@ -1,10 +1,10 @@
-//! Write data: what goes out unasked, what waits to be asked for, and who goes first.
+//! Tests write data: what is sent unsolicited, what waits for an R2T, and the order of PDUs.
 
 use crate::common::{Peer, config, content, room};
 use iscsi::pdu::*;
 use iscsi::serial::Serial;
 
-/// Data segments that leave with a command of `len` bytes, and after it.
+/// Returns the F bit of a write command of `len` bytes, and the lengths of its immediate and unsolicited data segments.
 fn unasked(initial_r2t: bool, immediate: bool, len: usize) -> (bool, Vec<usize>) {
     let mut c = config();
     c.settings.session.initial_r2t = initial_r2t;
@@ -27,7 +27,7 @@ fn unasked(initial_r2t: bool, immediate: bool, len: usize) -> (bool, Vec<usize>)
 
 #[test]
 fn as_much_goes_out_unasked_as_was_agreed() {
-    // The target takes 8192 bytes a segment.
+    // The target accepts 8192 bytes per segment.
     assert_eq!(unasked(true, true, 30_000), (true, vec![8192]));
     assert_eq!(unasked(true, false, 30_000), (true, vec![0]));
     assert_eq!(unasked(false, true, 30_000), (false, vec![8192, 8192, 3616]));
@@ -78,7 +78,7 @@ fn several_requests_for_data_are_served_in_their_order() {
         })
         .collect();
     assert_eq!(all, expected);
-    // They are served: there may be as many again.
+    // Those R2Ts are complete, so the target may send as many again.
     ask(&mut p, write, 8, 200, 400_000, 512);
     assert_eq!(p.requests().len(), 1);
     assert!(!p.closed);

@@ -1,4 +1,5 @@
-//! Targets that break the protocol: each breach costs the session, in words that name it, and nothing else.
+//! Tests targets that violate the protocol. Each violation drops the session with a message that names it, and has no other
+//! effect.
 
 use crate::common::{Peer, config, content, data_in, room, wire};
 use initiator_scsi::{Data, Outcome};
@@ -7,7 +8,8 @@ use iscsi::pdu::*;
 use iscsi::serial::Serial;
 use proptest::prelude::*;
 
-/// A read of 8192 bytes and a write of 300 KiB are in flight; `say` gives the bytes that are wrong.
+/// Feeds the invalid bytes from `say` while an 8192-byte read and a 300 KiB write are in flight. Returns why the session was
+/// lost.
 fn breach(say: impl FnOnce(&mut Peer, Tag, Tag) -> Vec<u8>) -> String {
     let mut c = config();
     c.settings.session.initial_r2t = true;
@@ -21,7 +23,7 @@ fn breach(say: impl FnOnce(&mut Peer, Tag, Tag) -> Vec<u8>) -> String {
     let mut done: Vec<_> = p.done.iter().map(|(token, c)| (*token, c.outcome.clone())).collect();
     done.sort_by_key(|d| d.0);
     assert_eq!(done, [(1, Outcome::Lost { sent: true }), (2, Outcome::Lost { sent: true })], "{why}");
-    // It comes back.
+    // The session reconnects.
     p.wait(std::time::Duration::from_secs(1));
     assert!(matches!(p.actions.pop(), Some(Action::Connect { .. })));
     why
@@ -287,7 +289,7 @@ fn a_login_without_end_ends() {
     assert!(matches!(p.actions.pop(), Some(Action::Ended(End::Failed(LoginFailure::Protocol(_))))));
 }
 
-/// PDUs that are nearly right: each field by chance what it should be, or anything.
+/// Generates nearly valid PDUs, in which each field is randomly either plausible or arbitrary.
 fn nearly() -> impl Strategy<Value = Vec<u8>> {
     let opcode =
         prop::sample::select(vec![0x20u8, 0x21, 0x22, 0x24, 0x25, 0x25, 0x25, 0x26, 0x31, 0x31, 0x32, 0x3f]);
@@ -323,7 +325,7 @@ fn nearly() -> impl Strategy<Value = Vec<u8>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(3000))]
 
-    /// Whatever comes, every command ends once, with its buffers, and the session ends when it is told to.
+    /// Whatever the target sends, every command completes exactly once with its buffers, and the session ends on logout.
     #[test]
     fn nothing_is_lost_to_nonsense(pdus in prop::collection::vec(nearly(), 1..30), piece in 1usize..5000, in_login: bool) {
         let mut p = if in_login { Peer::connected(config()) } else { Peer::up(config()) };

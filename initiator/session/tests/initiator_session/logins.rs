@@ -1,4 +1,4 @@
-//! What goes out in a login, where the pair tests against the real target cannot see it.
+//! Tests the details of Login Requests that the tests against the real target cannot observe.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ fn answer(p: &mut Peer, to: &LoginRequest, status: LoginStatus, text: &str) {
     p.say(&Response::Login(response), text.as_bytes());
 }
 
-/// As stock tgt does it.
+/// Stock tgt behaves this way.
 #[test]
 fn a_target_that_cannot_do_what_it_chose_is_offered_the_other_algorithms() {
     for (algorithms, again) in [
@@ -160,7 +160,7 @@ fn every_login_of_a_session_names_the_life_of_its_node() {
     let mut p = Peer::connected(c.clone());
     let (first, text) = asked(&mut p);
     assert!(text.contains(named), "{text}");
-    // A target that knows nothing of it says so, and gets no answer to that.
+    // A target that does not know the key replies NotUnderstood, and the initiator does not answer that.
     answer(&mut p, &first, LoginStatus::Success, "AuthMethod=None\0X-dev.plinth.life=NotUnderstood\0");
     assert!(!asked(&mut p).1.contains("life"));
 
@@ -186,7 +186,7 @@ fn every_login_of_a_session_names_the_life_of_its_node() {
 
 #[test]
 fn a_fenced_life_is_over_for_good() {
-    // At the first login, where others would be tried again.
+    // At the first login, a fenced incarnation does not retry, although other failures would be retried.
     let fenced = End::Failed(LoginFailure::Fenced("mycluster/4/12/17".parse().unwrap()));
     let mut c = of_a_node();
     c.initial_attempts = 8;
@@ -195,7 +195,7 @@ fn a_fenced_life_is_over_for_good() {
     answer(&mut p, &first, LoginStatus::AuthorizationFailure, FENCED);
     assert!(matches!(&p.actions[..], [Action::Ended(end)] if *end == fenced), "{:?}", p.actions);
 
-    // When the session comes back: what waits ends at once.
+    // On a reconnect, the waiting commands complete immediately.
     let mut p = Peer::up(of_a_node());
     p.command(1, crate::common::content(512));
     let conn = p.conn;

@@ -1,4 +1,4 @@
-//! What happens where nothing happens: pings, commands that do not end, functions without an answer.
+//! Tests timeouts: pings, commands that never complete, and unanswered task management functions.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ fn an_answer_keeps_the_connection_and_a_zero_interval_asks_for_none() {
     assert!(p.sent().is_empty() && !p.closed);
 }
 
-/// The function that is asked for now; other things are pings.
+/// Returns the one task management request that is sent now. Any other PDUs are pings.
 fn function(p: &mut Peer) -> TmfRequest {
     let requests = p.requests();
     let mut functions = requests.iter().filter_map(|(r, _)| match r {
@@ -107,7 +107,7 @@ fn a_reset_ends_the_commands_before_it_on_its_unit() {
     answer(&mut p, reset.itt, TmfResponse::Complete);
     let ended: Vec<_> = p.done.iter().map(|(token, c)| (*token, c.outcome.clone())).collect();
     assert_eq!(ended, [(1, Outcome::TimedOut), (2, Outcome::Aborted)]);
-    // The late answer to a function that is over means nothing.
+    // A late response to a finished task management function is ignored.
     answer(&mut p, abort.itt, TmfResponse::Complete);
     let sn = p.sn();
     p.say(&Response::DataIn(data_in(after, sn, 0, 0, Some(0))), &[9; 512]);

@@ -21,7 +21,7 @@ fn the_table_holds_together() {
     assert!(NEGATED.iter().all(|name| sections.iter().any(|s| negated(*s, &format!("no-{name}")).is_some())));
 }
 
-/// Every number of the table fits its field: what is set comes back.
+/// The maximum of every numeric option fits its field, so the value that is set can be read back.
 #[test]
 fn numbers_fit_their_fields() {
     for spec in [Section::Net, Section::Disk, Section::Startup].iter().flat_map(|s| s.options()) {
@@ -99,7 +99,7 @@ fn the_manual_says_what_changes_nothing() {
     }
 }
 
-/// The manual has the table, line by line.
+/// The manual has a row for every entry of the option table.
 #[test]
 fn the_manual_has_all_options() {
     let manual = include_str!("../../../../docs/reference/drbd-conf.md");

@@ -1,4 +1,4 @@
-//! The agent as Pacemaker calls it, against a played plinthd and played programs of Pacemaker's.
+//! Calls the agent as Pacemaker does, with mocks of plinthd and of Pacemaker's programs.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -13,13 +13,13 @@ use tool::Terminal;
 
 use crate::replica::tests::{resource, state};
 
-/// A node whose peer is there and has the same data.
+/// A mock node whose peer is reachable and in sync.
 #[derive(Default)]
 struct Node {
     resource: Option<Resource>,
     requests: Vec<Request>,
     attached: bool,
-    /// What a promotion ends with.
+    /// The exit code of a promotion.
     refuses: u8,
 }
 
@@ -157,7 +157,7 @@ fn a_life_in_a_cluster() {
     assert_eq!([code("demote"), code("monitor")], [0, 0]);
     assert!(!link.is_symlink());
     stage.scores();
-    // Also a primary one.
+    // `stop` also works on a primary.
     assert_eq!([code("promote"), code("stop"), code("monitor"), code("stop")], [0, 0, 7, 0]);
     assert_eq!(stage.scores(), ["-l reboot -D", "-l reboot -D"]);
 }
@@ -192,7 +192,7 @@ fn a_wrong_configuration_is_named() {
         let said = stage.call(action, &[(name, value)]);
         assert!(said.0 == code && said.1.contains(why), "{name}={value}: {said:?}");
     }
-    // A probe asks nodes that have nothing to do with it.
+    // Pacemaker also probes nodes that do not have the resource.
     let probe = [("OCF_RESKEY_drbd_resource", "r1"), ("OCF_RESKEY_CRM_meta_interval", "0")];
     assert_eq!(stage.call("monitor", &probe).0, 7);
     assert!(stage.play.node().requests.is_empty());

@@ -1,4 +1,4 @@
-//! The command as a whole program, below a root of its own, against a played plinthd.
+//! Runs the complete command in its own root directory, against a mock plinthd.
 
 use std::sync::{Arc, Mutex};
 
@@ -22,11 +22,11 @@ resource r { volume 0 { device minor 0; disk /dev/a; meta-disk internal; } volum
 resource q { device minor 1; disk /dev/c; meta-disk /dev/m2[3]; on alice { address 10.0.0.1:2; } on bob { address 10.0.0.2:2; } }
 ";
 
-/// What the node was asked, and what it answers.
+/// A mock daemon that records requests, and gives a fixed reply.
 struct Play {
     asked: Mutex<Vec<Request>>,
     answer: Result<Answer, Failure>,
-    /// What it has.
+    /// The daemon's current configuration.
     kept: Kept,
 }
 
@@ -98,12 +98,12 @@ fn what_the_node_refuses_ends_the_command() {
     let ((code, _, err), asked) = with_node("primary all", Ok(answer(false)));
     let said = "no data\nCommand 'drbdsetup primary 0' terminated with exit code 17\n";
     assert_eq!((code, err.as_str(), asked.len()), (17, said, 1));
-    // Others are asked about, and taken down, all the same.
+    // `status` and `down` continue with the other resources after a failure.
     for line in ["status", "down all"] {
         let ((code, _, err), asked) = with_node(line, Ok(answer(false)));
         assert_eq!((code, err.matches("exit code 17").count(), asked.len()), (17, 2, 2), "{line}");
     }
-    // Only a disk that the node does not have is worked on without it.
+    // The command falls back to drbdmeta only if the daemon does not have the disk.
     assert_eq!(with_node("-m true outdate q", Ok(answer(false))).0.0, 17);
     assert_eq!(with_node("-m true outdate q", Ok(answer(true))).0.0, 0);
     let none = Err(Failure::new(Failure::UNKNOWN_OP, "this daemon has no operation"));
@@ -135,7 +135,7 @@ fn plans() {
     assert_eq!(say(&folder, "-m false create-md q").0, 1);
 }
 
-/// A resource whose connection is that far.
+/// Returns a resource whose connection is in `state`.
 fn running(name: &str, state: ConnectionState) -> api::Resource {
     let connection = json!({ "local": "", "peer": "", "protocol": "B", "state": state, "complaint": null });
     serde_json::from_value(json!({ "name": name, "volumes": [], "connection": connection })).unwrap()
@@ -143,7 +143,7 @@ fn running(name: &str, state: ConnectionState) -> api::Resource {
 
 #[test]
 fn adjust_does_only_what_differs() {
-    // Everything, as `up` does it; `true` is what works on metadata.
+    // Record all requests, as `up` would make them. `true` stands in for drbdmeta.
     let (_, all) = with_node("-m true adjust all", done(""));
     let plan = |kept: &[Request]| {
         let ((code, out, err), asked) =
@@ -158,7 +158,8 @@ fn adjust_does_only_what_differs() {
             "drbdsetup connect r ipv4:10.0.0.1:1 ipv4:10.0.0.2:1 --protocol=B\ndrbdsetup connect q ipv4:10.0.0.1:2 ipv4:10.0.0.2:2 --protocol=B\n"
         )
     );
-    // Two primaries that were allowed for a migration end with the file, though its options are those of the connection.
+    // `adjust` ends a dual-primary permission that was granted for a migration, even though the file's options match the
+    // connection's.
     let loans = json!({ "requests": all, "loans": { "r": { "at": 1, "until": 2, "is_used": false } } });
     let present = super::adjust::Present {
         kept: serde_json::from_value(loans).unwrap(),
@@ -170,7 +171,7 @@ fn adjust_does_only_what_differs() {
         present.without_what_is_there(steps).iter().map(|planned| planned.step.words().to_vec()).collect();
     let change = ["net-options", "ipv4:10.0.0.1:1", "ipv4:10.0.0.2:1", "--set-defaults", "--protocol=B"];
     assert_eq!(left, [change.map(str::to_owned).to_vec()]);
-    // A device that the file has no more, another disk, and an option.
+    // Add a device that is no longer in the file, a different disk, and a changed option.
     let mut other = all.clone();
     other.push(Request::NewMinor { resource: "q".into(), minor: 9, volume: 4 });
     for request in &mut other {
@@ -250,10 +251,10 @@ fn texts_about_the_command() {
 
 #[test]
 fn a_handler_knows_its_event_and_answers() {
-    // It prints on the program's own streams: here only its exit code is seen.
+    // The handler prints to the process's own streams, so only its exit code is visible here.
     assert_eq!(say(&folder(), "fence-peer r"), (4, String::new(), String::new()));
     assert_eq!(say(&folder(), "unfence-peer r").0, 0);
-    // The node has to know that from no answer.
+    // The daemon must be able to distinguish a handler's exit code from a handler that did not run.
     let node_asks = |folder: &world::Folder, line: &str| {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
         let (code, _, err) = Terminal::capture(folder.root(), "", |t| {
@@ -268,7 +269,7 @@ fn a_handler_knows_its_event_and_answers() {
     folder.put("etc/drbd.conf", "resource r { tpyo; }");
     let (code, err) = node_asks(&folder, "drbdadm before-resync-source minor-1");
     assert!(code == handler::NOT_RUN && err.contains("drbd.conf:1"), "{code}: {err}");
-    // A device that was made from another file.
+    // A device that was created from another configuration file.
     folder.put("etc/other.conf", FILE);
     let other = folder.root().join("etc/other.conf");
     super::files::note_device(folder.root(), 1, other.to_str()).unwrap();
@@ -305,7 +306,7 @@ fn command_lines() {
 fn failed_disk_leaves_the_other_resources_and_devices() {
     let brought_up = |command: &str| {
         let folder = folder();
-        // A drbdmeta that does not find the disk of minor 5.
+        // A fake drbdmeta that fails for the disk of minor 5.
         folder.put("meta", "#!/bin/sh\n[ $1 != 5 ]\n");
         let program = folder.path("meta");
         std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
@@ -333,7 +334,7 @@ fn each_accepted_option_changes_what_is_done() {
         let node = replicator_conf::Node { name: "alice", has_address: &|_| true };
         let job = super::Job { arguments, command, configuration: &configuration, node };
         let steps = job.plan(&job.chosen().unwrap()).unwrap();
-        // The words of a step repeat every option, so only those that drbdmeta or `drbdsetup status` reads count.
+        // A step's command line repeats every option, so it counts only if drbdmeta or `drbdsetup status` reads it.
         let effect = |planned: Planned| match planned.step {
             Step::Node(words, _) if command.name == "status" => words.join(" "),
             Step::Node(_, request) => format!("{request:?}"),

@@ -1,4 +1,4 @@
-//! The command on image files.
+//! Runs the command on image files.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -21,7 +21,7 @@ impl Bench {
         Bench { dir, disk }
     }
 
-    /// Runs `drbdmeta 0 v08 DISK internal LINE`, with `input` typed.
+    /// Runs `drbdmeta 0 v08 DISK internal LINE` with `input` on stdin.
     fn typed(&self, line: &str, input: &str) -> (i32, String, String) {
         let disk = self.disk.to_str().unwrap();
         let words = ["drbdmeta", "0", "v08", disk, "internal"].into_iter().chain(line.split(' '));
@@ -141,7 +141,7 @@ fn a_bad_dump_changes_nothing() {
 fn a_file_that_grew_is_found_by_its_former_size() {
     let bench = Bench::new(120 << 20);
     bench.said("create-md");
-    // As a node that was killed left it.
+    // Write the metadata that a killed node would leave.
     let layout = Layout::new(Place::Internal, 120 << 20, Stripes::default()).unwrap();
     let superblock = Superblock {
         size_sectors: layout.data_sectors_max(),

@@ -1,4 +1,4 @@
-//! The command as a whole program, against a played plinthd.
+//! Runs the complete command against a mock plinthd.
 
 use std::sync::{Arc, Mutex};
 
@@ -16,7 +16,7 @@ use tool::Terminal;
 
 use super::command::COMMANDS;
 
-/// What it was asked to do, and what it answers to that.
+/// A mock daemon that records requests, and gives a fixed reply.
 struct Play {
     asked: Mutex<Vec<Request>>,
     answer: Answer,
@@ -174,7 +174,7 @@ fn refusals_have_drbds_texts_and_codes() {
     let refused = answer(17, "0: State change failed: (-2) Need access to UpToDate data\n", false);
     let text = "0: State change failed: (-2) Need access to UpToDate data\n".to_owned();
     assert_eq!(said("primary 0", refused), (17, String::new(), text));
-    // There is nothing left to do.
+    // `down` succeeds for an unknown resource, because there is nothing to do.
     assert_eq!(said("down r9", answer(10, "r9: Failure: (158) Unknown resource\n", true)).0, 0);
     assert_eq!(said("primary 9", answer(10, "9: Failure: (127) ...\n", true)).0, 10);
     let nothing = || answer(0, "", false);
@@ -218,7 +218,7 @@ fn waits() {
     let code = |line, state| say(line, answer(0, "", false), state).0.0;
     assert_eq!(code("wait-connect 3", ConnectionState::Connected), 0);
     assert_eq!(code("wait-sync 3", ConnectionState::Connected), 0);
-    // Both lost each other for good: nobody comes.
+    // In StandAlone, no peer will ever connect, so the wait ends.
     assert_eq!(code("wait-connect 3", ConnectionState::StandAlone), 0);
     assert_eq!(code("wait-connect 9", ConnectionState::Connected), 10);
     assert_eq!(code("wait-connect 3 --wfc-timeout=x", ConnectionState::Connected), 20);

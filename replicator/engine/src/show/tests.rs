@@ -1,4 +1,4 @@
-//! What a stock DRBD 8.4.11 printed of the same states.
+//! Compares the output with what stock DRBD 8.4.11 printed for the same states.
 
 use replicator_conf::options::{AfterSb0Pri, DiskOptions, NetOptions, ResourceOptions};
 use replicator_conf::request::{Changes, Request};
@@ -113,7 +113,7 @@ fn proc_of_a_resync_and_of_nobody() {
     assert!(proc(&[syncing(), alone]).contains(said));
 }
 
-/// What programs make of it: node_exporter splits at blanks, collectd counts the counters.
+/// Parsers depend on the format: node_exporter splits at spaces, and collectd counts the fields.
 #[test]
 fn proc_has_one_shape() {
     let text = proc(&[syncing()]);
@@ -192,7 +192,7 @@ fn address(host: u8) -> Address {
     Address { family: Family::Ipv4, ip: format!("192.0.2.{host}"), port: 11_000 }
 }
 
-/// The configuration of a test of Ganeti's, and what it reads of it.
+/// Uses the configuration from one of Ganeti's tests, and checks the output that Ganeti parses.
 #[test]
 fn what_was_configured() {
     let mut kept = Kept::default();

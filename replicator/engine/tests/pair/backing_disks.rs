@@ -1,4 +1,4 @@
-//! Disks as disks: sector sizes, the page cache, errors, hangs and rollbacks.
+//! Tests of backing disks: sector sizes, the page cache, errors, hangs and rollbacks.
 
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
@@ -68,7 +68,7 @@ fn sector_size_follows_the_data_and_survives_a_restart() {
     assert_eq!(sector_bytes(&b), 512);
     b.open().write(1024, &[8; 512], true).unwrap();
     assert_eq!(b.open().read(512, 1024).unwrap()[..], [[7; 512], [8; 512]].concat());
-    // In the other direction, the disk with small sectors gets the large ones.
+    // In the other direction, the node with small sectors adopts the large ones.
     let (c, d) = (with_large_sectors(directory.path(), 2), Node::start(directory.path(), 3));
     join(&c, &d);
     assert_eq!(sector_bytes(&d), 4096);
@@ -107,7 +107,7 @@ fn hung_disk_is_detached_only_while_the_peer_is_up_to_date() {
     assert_eq!(attach(&a, "/dev/gated").code, 0);
     a.wait_for("the resync", synced);
     assert_eq!(a.bytes(0, 4096), [1; 4096]);
-    // The only disk stays, and its probe reports the request.
+    // The only disk is not detached, and its health probe reports the stalled request.
     let options = DiskOptions { disk_timeout_tenths: 1, ..DiskOptions::default() };
     let (alone, gate) = gated(directory.path(), 81, options);
     alone.device(Action::Primary { force: true });

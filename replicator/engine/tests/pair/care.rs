@@ -1,4 +1,5 @@
-//! What an admin leaves behind: requests that wait, two primaries that were allowed for a migration, disks that were said to be equal.
+//! Tests state that an administrator may leave behind: suspended I/O, dual primary allowed for a migration, and disks declared
+//! equal without a sync.
 
 use std::sync::mpsc::{Receiver, channel};
 
@@ -8,7 +9,7 @@ use testkit::wait::wait_for;
 
 use super::*;
 
-/// Two programs that have nothing to do with each other.
+/// Returns the identities of two unrelated processes.
 fn callers() -> (Caller, Caller) {
     let one = || {
         let mut program = std::process::Command::new("sleep").arg("60").spawn().unwrap();
@@ -24,7 +25,7 @@ fn ask_by(node: &Node, action: Action, by: &Caller) -> Answer {
     node.replicator.call_by(&Request::Device { minor: node.minor, action }, by)
 }
 
-/// Writes in a thread of its own, and tells when it is done.
+/// Writes on a separate thread, which reports the result on the returned channel.
 fn write(node: &Node, value: u8) -> Receiver<bool> {
     let (tell, told) = channel();
     let device = node.registry.get(&format!("/dev/drbd{}", node.minor)).unwrap();
@@ -41,7 +42,7 @@ fn is_done(written: &Receiver<bool>) -> bool {
     written.recv_timeout(Duration::from_secs(20)) == Ok(true)
 }
 
-/// What the next process finds so many seconds later.
+/// Returns the persisted state as the next daemon would find it `seconds` later.
 fn later(kept: &Kept, what: &str, seconds: u64) -> Kept {
     let mut json = serde_json::to_value(kept).unwrap();
     let all = json[what].as_object_mut().unwrap().values_mut();
@@ -52,7 +53,7 @@ fn later(kept: &Kept, what: &str, seconds: u64) -> Kept {
     serde_json::from_value(json).unwrap()
 }
 
-/// The node's resource. On a busy machine the engine may be late.
+/// Returns the node's resource. Retries, because the engine may reply late on a busy host.
 fn resource(node: &Node) -> api::Resource {
     let mut views = std::iter::repeat_with(|| node.replicator.view()).take(6);
     views.find_map(|view| view.map(|mut all| all.remove(0))).unwrap()
@@ -79,7 +80,7 @@ fn requests_wait_for_the_last_of_two_callers_and_over_a_restart() {
     assert_eq!(ask_by(&a, Action::ResumeIo, &one).code, 0);
     assert!(waits(&written), "the other one's snapshot is not done");
     assert_eq!(volume(&a).suspensions.len(), 1);
-    // Its daemon is killed.
+    // The daemon is killed.
     let kept = a.replicator.kept();
     a.stop();
     let a = Node::without_resources(folder.path(), 0);
@@ -91,7 +92,7 @@ fn requests_wait_for_the_last_of_two_callers_and_over_a_restart() {
     assert_eq!(ask_by(&a, Action::ResumeIo, &other).code, 0);
     assert!(is_done(&written));
     assert!(volume(&a).suspensions.is_empty() && a.replicator.kept().suspensions.is_empty());
-    // As with DRBD: nothing is suspended.
+    // As in DRBD, resuming succeeds when nothing is suspended.
     a.device(Action::ResumeIo);
     a.stop();
     b.stop();
@@ -108,7 +109,7 @@ fn a_suspension_that_nobody_ends_ends_by_itself_and_its_caller_is_told() {
     let a = Node::without_resources(folder.path(), 0);
     assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
     assert!(is_done(&write(&a, 7)));
-    // Another one's snapshot is a good one.
+    // Another caller's suspension still works, so its snapshot is consistent.
     assert_eq!(ask_by(&a, Action::SuspendIo, &other).code, 0);
     assert!(waits(&write(&a, 8)));
     assert_eq!(ask_by(&a, Action::ResumeIo, &other).code, 0);
@@ -144,12 +145,12 @@ fn two_primaries_that_a_migration_needed_are_refused_after_it() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, [one, two]) = Node::two(folder.path());
     assert_eq!(promotes(&b), 11);
-    // Each of both may be told first, and one is enough.
+    // Either node may be configured first, and one is enough.
     allow(&b, [two, one], "yes");
     wait_for("the peer hears of it", || is_lent(&a));
     allow(&a, [one, two], "yes");
     assert_eq!(promotes(&b), 0);
-    // The daemon of one of them starts anew in the middle.
+    // One node's daemon restarts during the migration.
     let kept = b.replicator.kept();
     b.replicator.stand_down(Duration::from_secs(10));
     b.stop();
@@ -158,13 +159,13 @@ fn two_primaries_that_a_migration_needed_are_refused_after_it() {
     wait_for("both are primary again", || b.device(Action::Role) == "Primary/Primary\n");
     std::thread::sleep(Duration::from_secs(6));
     assert!(is_lent(&a) && is_lent(&b));
-    // The old home of the machine is secondary: that was it.
+    // The permission ends when the migration's source becomes secondary.
     a.device(Action::Secondary);
     assert_eq!(promotes(&a), 11);
     wait_for("both have ended it", || !is_lent(&a) && !is_lent(&b));
     assert_eq!(promotes(&a), 11);
     assert!(a.replicator.kept().loans.is_empty() && b.replicator.kept().loans.is_empty());
-    // The next one, which its tool ends itself.
+    // In the next migration, the tool revokes the permission itself.
     allow(&a, [one, two], "yes");
     allow(&b, [two, one], "yes");
     assert_eq!(promotes(&a), 0);
@@ -183,7 +184,7 @@ fn a_permission_that_nobody_used_ends_and_keeps_no_peer_away() {
     let (a, b, [one, two]) = Node::two(folder.path());
     allow(&a, [one, two], "yes");
     wait_for("the peer hears of it", || is_lent(&b));
-    // One node's time is over when it comes back; both still agree.
+    // One node's permission has expired when its daemon restarts. The nodes still connect.
     let kept = later(&b.replicator.kept(), "loans", 700);
     b.stop();
     let b = Node::without_resources(folder.path(), 1);
@@ -191,7 +192,7 @@ fn a_permission_that_nobody_used_ends_and_keeps_no_peer_away() {
     b.wait_for("the peer", synced);
     wait_for("the timeout expires", || !is_lent(&b));
     assert_eq!((promotes(&b), is_lent(&a)), (11, true));
-    // The other one's machine starts with its drbd.conf alone.
+    // That node's host then reboots, with only its drbd.conf.
     b.stop();
     let b = Node::start(folder.path(), 1);
     b.connect([two, one], false);
@@ -234,7 +235,7 @@ fn disks_that_nobody_compared_are_known_until_somebody_does() {
     b.wait_for("both count as equal", synced);
     let known = |a: &Node, b: &Node| (volume(a).is_uncompared, volume(b).is_uncompared);
     assert_eq!(known(&a, &b), (true, true));
-    // It is on the disk.
+    // The flag is persisted on the disk.
     b.replicator.stand_down(Duration::from_secs(10));
     b.stop();
     let b = Node::start(folder.path(), 1);
@@ -277,7 +278,7 @@ fn who_waited_for_a_killed_daemon_gets_no_error() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, _) = Node::two(folder.path());
     let mut kept = a.replicator.kept();
-    // Another device's disk does not come: that takes a while, and the connection is made after it.
+    // Another device's disk never appears. Waiting for it takes a while, and the connection is made only afterwards.
     let connect =
         kept.requests.iter().position(|request| matches!(request, Request::Connect { .. })).unwrap();
     let (disk, meta_disk) = ("/nosuch".to_owned(), MetaDisk::Internal);
@@ -286,7 +287,7 @@ fn who_waited_for_a_killed_daemon_gets_no_error() {
     a.stop();
     let a = Node::without_resources(folder.path(), 0);
     let registry = Arc::clone(&a.registry);
-    // The kernel's requests of before are here as soon as the device has a size.
+    // The kernel resends its earlier requests as soon as the device has a size.
     let waits = std::thread::spawn(move || {
         loop {
             match registry.get("/dev/drbd0") {

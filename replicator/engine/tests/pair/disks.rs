@@ -1,4 +1,4 @@
-//! Disks that are replaced by others, grow, or are there again with another daemon.
+//! Tests disks that are replaced, that grow, or that are reattached by a new daemon.
 
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
@@ -108,7 +108,7 @@ fn after_a_resync_a_restart_copies_nothing_again() {
     let disk = b.disk.clone();
     b.stop();
     a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
-    // What is copied is seen here.
+    // This marker would be overwritten if the block were copied.
     let file = FileDevice::take_over(&disk, &FileOptions::default(), Instant::now()).unwrap();
     drop(file);
     std::fs::File::options().write(true).open(&disk).unwrap().write_all_at(&[9; 4096], 10 << 20).unwrap();
@@ -187,7 +187,7 @@ fn a_disk_that_failed_is_old_wherever_it_is_found() {
         a.registry.insert("/dev/bad", Arc::new(Gated::new(Arc::new(file), Arc::clone(&gate)))).unwrap();
         (a.attached_on("/dev/bad".into(), MetaDisk::Whole(metadata.display().to_string())), court)
     };
-    // It has its metadata itself.
+    // The peer's disk is larger, because it holds its metadata internally.
     create_with(&folder.path().join("disk1"), SIZE + (1 << 20));
     let ((a, court), b, [one, two]) = (start(), Node::start(folder.path(), 1), ports());
     a.device(Action::Primary { force: true });
@@ -204,7 +204,7 @@ fn a_disk_that_failed_is_old_wherever_it_is_found() {
     let kept = a.replicator.kept();
     a.stop();
     b.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
-    // The daemon that follows works with the peer's disk, and tells when there is something to work with.
+    // The next daemon uses the peer's disk, and announces the device once that disk is available.
     let [court, _] = courts();
     court.key.store(0, Ordering::Release);
     let a = Node::of_cluster(folder.path(), 0, court.clone(), Arc::new(handler));
@@ -214,7 +214,7 @@ fn a_disk_that_failed_is_old_wherever_it_is_found() {
     assert_eq!(size(&a).size_bytes, size(&b).size_bytes);
     assert_eq!(a.open().read(0, 4096).unwrap()[..], [2; 4096]);
     a.stop();
-    // After a restart of the machine, the disk comes back with the configuration.
+    // After a reboot, the configuration attaches the failed disk again.
     assert!(gate.set(GateState::Open { epoch: 3 }));
     let (a, _) = start();
     assert_eq!(a.device(Action::DiskState), "Outdated/DUnknown\n");
@@ -240,7 +240,7 @@ fn a_primary_lets_go_of_a_disk_that_hangs() {
     a.connect([one, two], false);
     b.connect([two, one], false);
     [&a, &b].into_iter().for_each(|node| node.wait_for("both have the same", synced));
-    // The activity log has the place: what follows reaches the peer although this disk stands still.
+    // Put the extent in the activity log, so that later writes reach the peer even though the local disk hangs.
     a.open().write(0, &[3; 4096], false).unwrap();
     assert!(gate.set(GateState::Frozen { epoch: 2 }));
     std::thread::scope(|scope| {
@@ -259,7 +259,7 @@ fn a_primary_lets_go_of_a_disk_that_hangs() {
     device.write(4096, &[2; 4096], true).unwrap();
     assert_eq!(device.read(0, 8192).unwrap()[..], [[1; 4096], [2; 4096]].concat());
     a.wait_for("it works with the peer's disk", |s| s.contains("disk:Diskless"));
-    // What the disk held comes to an end, and it gets what it missed.
+    // The disk's stalled requests complete, and it is resynced with the writes that it missed.
     assert!(gate.set(GateState::Open { epoch: 3 }));
     let disk = "/dev/slow".to_owned();
     let (meta_disk, options) = (MetaDisk::Internal, DiskOptions::default());
@@ -286,7 +286,7 @@ fn a_primary_without_a_disk_waits_for_a_peer_that_restarts() {
         assert_eq!(b.bytes(0, 4096), [1; 4096]);
         b.stop();
     });
-    // One that stays away is an error in the end.
+    // If the peer stays away, requests eventually fail.
     assert!(a.open().read(0, 4096).is_err());
     a.stop();
 }
@@ -361,7 +361,7 @@ fn the_only_good_disk_stays_though_a_copy_finds_a_bad_block() {
     a.device(Action::Primary { force: true });
     let device = a.open();
     device.write(1 << 20, &[7; 4096], true).unwrap();
-    // Its end cannot be read any more.
+    // Make the end of the disk unreadable.
     std::fs::File::options().write(true).open(&a.disk).unwrap().set_len(SIZE - (4 << 20)).unwrap();
     create_with(&folder.path().join("disk1"), SIZE + (1 << 20));
     let (b, [one, two]) = (Node::start(folder.path(), 1), ports());
@@ -374,7 +374,7 @@ fn the_only_good_disk_stays_though_a_copy_finds_a_bad_block() {
         device.write(2 << 20, &[8; 4096], true).unwrap();
     }
     assert_eq!(b.bytes(1 << 20, 4096), [7; 4096]);
-    // It gets over that.
+    // The disk recovers.
     std::fs::File::options().write(true).open(&a.disk).unwrap().set_len(SIZE).unwrap();
     a.wait_for("the rest comes by itself", synced);
     a.stop();

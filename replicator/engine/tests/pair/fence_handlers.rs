@@ -1,4 +1,4 @@
-//! DRBD's rules for the handlers `fence-peer`, `unfence-peer` and `before-resync-source`.
+//! Tests DRBD's rules for the handlers `fence-peer`, `unfence-peer` and `before-resync-source`.
 
 use std::path::Path;
 use std::sync::Arc;

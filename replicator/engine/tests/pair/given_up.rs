@@ -1,4 +1,4 @@
-//! Both nodes wrote while they were apart, and one of them gives its data up.
+//! Tests divergence snapshots: both nodes write while disconnected, and one of them discards its data.
 
 use std::path::Path;
 
@@ -30,7 +30,7 @@ impl Node {
         self.ask(&Request::Disconnect { local, peer, force: false });
     }
 
-    /// Becomes primary, writes alone, and is secondary again.
+    /// Promotes the node, writes `byte` to `parts`, and demotes the node again.
     fn writes(&self, parts: &[(u64, u64)], byte: u8) {
         self.device(Action::Primary { force: false });
         let device = self.open();
@@ -61,7 +61,7 @@ impl Node {
     }
 }
 
-/// Two nodes with the same data that stand alone then.
+/// Returns two nodes with identical data, both in StandAlone.
 fn pair(folder: &Path) -> ([Node; 2], [u16; 2]) {
     let (a, b) = (Node::start(folder, 0), Node::start(folder, 1));
     let [one, two] = ports();
@@ -125,7 +125,7 @@ fn a_restart_in_the_middle_of_the_resync_loses_nothing_that_was_given_up() {
     let all = b.versions();
     assert!(all.len() == 1 && all[0].is_whole && all[0].copied_bytes >= 30 * MIB, "{all:?}");
     assert!(a.bytes(0, 60 << 20) == b.bytes(0, 60 << 20), "both say that they are the same");
-    // What is written later is no part of it either.
+    // Later writes do not change the snapshot either.
     a.writes(&[(0, 60 * MIB)], 3);
     let mut expected = vec![0; version.size_bytes as usize];
     for (from, to, byte) in [(0, 40 * MIB, 9), (20 * MIB, 25 * MIB, 2), (50 * MIB, 50 * MIB + 4096, 2)] {
@@ -229,7 +229,7 @@ fn a_policy_gives_data_up_too_and_where_nothing_can_be_kept_the_resync_goes_on()
     assert!(all.len() == 1 && a.versions().is_empty(), "{all:?}");
     assert!(b.kept(&all[0])[..8192] == [[2; 4096], [9; 4096]].concat());
 
-    // Again, and there is a file where the folder should be.
+    // Repeat the split brain, with a file in place of the snapshot directory.
     a.disconnect([one, two]);
     b.disconnect([two, one]);
     a.writes(&[(0, 4096)], 3);

@@ -1,4 +1,4 @@
-//! Two primaries of one cluster: who goes on, and what becomes of the other one's users.
+//! Tests two primaries in one cluster: which node continues, and what happens to the other node's users.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
@@ -17,21 +17,21 @@ use testkit::wait::{wait_for, wait_for_state};
 
 use super::{Node, ports, synced};
 
-/// A cluster whose words are those of the test.
+/// A mock cluster that the test controls.
 pub struct Court {
     me: u32,
     pub name: Mutex<&'static str>,
     pub acts: AtomicBool,
-    /// Every byte of the cluster's key; 0: it has none.
+    /// The value of every byte of the cluster key, or 0 for no key.
     pub key: AtomicU8,
-    /// The other node may be met in the clear.
+    /// Whether the peer may connect without encryption.
     pub plain: AtomicBool,
-    /// The other node's last life that is over.
+    /// The peer's most recent incarnation that has ended.
     pub ended: Mutex<Option<Life>>,
     pub heard: Mutex<Vec<Happened>>,
 }
 
-/// Those of two nodes, which are one cluster.
+/// Returns the mocks for two nodes of one cluster.
 pub fn courts() -> [Arc<Court>; 2] {
     [1, 2].map(|me| {
         let (name, ended, heard) = (Mutex::new("c"), Mutex::default(), Mutex::default());
@@ -86,7 +86,7 @@ pub fn two_primaries(folder: &Path, courts: &[Arc<Court>; 2]) -> [Node; 2] {
     let [a, b] = [0, 1].map(|n| Node::start_in(folder, n, courts[n as usize].clone()));
     let [one, two] = ports();
     a.connect([one, two], true);
-    // The cluster may be faster than whoever connects.
+    // The cluster's verdict may arrive before the connect request.
     b.replicator.heed("r0", &Word::Together);
     b.connect([two, one], true);
     std::thread::sleep(Duration::from_millis(300));
@@ -108,7 +108,7 @@ fn the_cluster_says_which_of_two_primaries_goes_on() {
     let on_b = b.open();
     on_b.write(0, &[1; 4096], false).unwrap();
 
-    // They lose each other: no request is over before the cluster has spoken.
+    // The nodes lose contact. No request completes before the cluster's verdict.
     for node in [&a, &b] {
         node.replicator.heed("r0", &Word::Apart);
     }
@@ -130,7 +130,7 @@ fn the_cluster_says_which_of_two_primaries_goes_on() {
     });
     courts[1].waits_for(&Happened::Closed { device: "/dev/drbd1".into() });
 
-    // The loser is back with the other one's data, and what was open before stays closed.
+    // The demoted node returns with its peer's data, and its old handles stay invalid.
     for node in [&a, &b] {
         node.replicator.heed("r0", &Word::Together);
     }
@@ -139,7 +139,7 @@ fn the_cluster_says_which_of_two_primaries_goes_on() {
     assert_eq!(b.open().read(0, 4096).unwrap()[..], [2; 4096]);
     assert!(a.bytes(0, 1 << 20) == b.bytes(0, 1 << 20));
 
-    // Who may not act has no answers, though both disks have the write.
+    // A node without a valid lease completes no request, even though both disks have the write.
     courts[0].acts.store(false, Ordering::Release);
     std::thread::scope(|scope| {
         let held = scope.spawn(|| a.open().write(8192, &[4; 4096], false));
@@ -154,7 +154,7 @@ fn the_cluster_says_which_of_two_primaries_goes_on() {
     b.stop();
 }
 
-/// A node that stood still goes on: its target passes commands of long ago, while its replicator hears that it was left behind.
+/// A paused node resumes. Its target submits old commands while its replicator receives the verdict to demote.
 #[test]
 fn requests_that_meet_the_closing_door_are_refused_as_fenced() {
     let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
@@ -185,7 +185,7 @@ fn requests_that_meet_the_closing_door_are_refused_as_fenced() {
 fn a_door_stays_closed_until_the_threads_of_its_users_know() {
     let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
     let [a, b] = two_primaries(folder.path(), &courts);
-    // This one does not look at the gate: for all that anybody knows, it has a request in its hands.
+    // This channel's thread never checks the gate, so the gate must assume that it has a request in flight.
     let ring = Ring::new().unwrap();
     let slow = b.registry.get("/dev/drbd1").unwrap().open(&ring.channel_context()).unwrap();
     b.replicator.heed("r0", &Word::GiveUp("the other one goes on".into()));

@@ -1,4 +1,4 @@
-//! Nodes that lose their power, their peer, or both, and what their disks and handlers say afterwards.
+//! Tests nodes that lose power, their peer, or both, and the resulting disk states and handler calls.
 
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
@@ -13,14 +13,14 @@ use replicator_conf::{Address, Family};
 
 use super::{Node, ports, synced};
 
-/// The device whose fence-peer handlers end when they are told to, and how many of them may.
+/// The minor whose fence-peer handlers block until the test releases them. `FENCES` counts the released runs.
 pub const SLOW_FENCE: u32 = 70;
-/// The one whose handlers fail.
+/// The minor whose handlers fail.
 pub const NO_FENCE: u32 = 71;
 static FENCES: AtomicUsize = AtomicUsize::new(0);
 static FENCES_BEGUN: AtomicUsize = AtomicUsize::new(0);
 
-/// The handler of that device.
+/// The fence-peer handler for `SLOW_FENCE`.
 pub fn fence_when_told() {
     let number = FENCES_BEGUN.fetch_add(1, Ordering::SeqCst);
     while FENCES.load(Ordering::SeqCst) <= number {
@@ -42,7 +42,7 @@ fn what_one_node_wrote_alone_is_not_forgotten_by_a_crash_nor_overtaken_by_a_prom
     a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
     a.open().write(1 << 20, &[7; 4096], false).unwrap();
     a.device(Action::Secondary);
-    // Without a word to its disk.
+    // Stop without updating the metadata, as in a crash.
     a.stop();
     let b = Node::start(folder.path(), 1);
     b.connect([two, one], false);
@@ -107,7 +107,7 @@ fn a_fence_handler_that_ends_late_says_nothing_of_the_next_loss() {
     a.wait_for("the second loss", |s| s.contains("suspended:fencing"));
     let is_fenced = || a.replicator.view().unwrap()[0].has_fenced;
     assert!(!is_fenced());
-    // The peer was outdated, and has had all data since.
+    // The first handler outdated the peer, but the peer has been resynced since then.
     FENCES.store(1, Ordering::SeqCst);
     a.wait_for("the first handler has ended", |_| is_fenced());
     assert!(a.replicator.view().unwrap()[0].volumes[0].state.suspended_fencing);
@@ -116,7 +116,7 @@ fn a_fence_handler_that_ends_late_says_nothing_of_the_next_loss() {
     a.stop();
 }
 
-/// A cluster without this resource, whose node stands still while it is told to.
+/// A mock cluster that does not manage this resource, and blocks the node while the flag is set.
 #[derive(Default)]
 struct Freezer(AtomicBool);
 
@@ -155,7 +155,8 @@ fn a_node_takes_over_at_once_from_one_that_is_gone() {
         a.connect([one, two], false);
         b.connect([two, one], false);
         b.wait_for("both have the same", synced);
-        // The target counts as outdated until its source has said that it knows of the end: a promotion is agreed on after that.
+        // The target counts as outdated until the source has acknowledged the end of the resync. A negotiated promotion happens
+        // only after that.
         a.wait_for("the source knows", synced);
         a.device(Action::Secondary);
         a.device(Action::Primary { force: false });
@@ -167,7 +168,7 @@ fn a_node_takes_over_at_once_from_one_that_is_gone() {
         std::thread::scope(|scope| {
             scope.spawn(|| a.ask(&Request::Status { resource: None }));
             std::thread::sleep(Duration::from_millis(100));
-            // Of 10 seconds of silence, which nobody would miss yet.
+            // The peer has been silent for much less than the 10 s after which it would count as lost.
             b.device(Action::Primary { force: false });
             freezer.0.store(false, Ordering::SeqCst);
         });

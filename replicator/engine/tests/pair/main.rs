@@ -1,4 +1,4 @@
-//! Two replicators on one machine, with files for disks and real sockets between them.
+//! Tests two replicators on one host, with files as disks and real sockets between them.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 mod backing_disks;
@@ -36,7 +36,7 @@ fn a_write_is_on_both_disks_and_what_was_missed_is_copied() {
     b.connect([two, one], false);
     a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
     assert_eq!(a.device(Action::DiskState), "Inconsistent/Inconsistent\n");
-    // The first sync copies everything, and leaves holes.
+    // The initial sync copies everything, and preserves holes.
     a.device(Action::Primary { force: true });
     a.wait_for("the first sync", synced);
     b.wait_for("the first sync", synced);
@@ -51,12 +51,12 @@ fn a_write_is_on_both_disks_and_what_was_missed_is_copied() {
         (refused.code, refused.complaint.as_str()),
         (11, "1: State change failed: (-1) Multiple primaries not allowed by config\n")
     );
-    // The peer goes, and comes back.
+    // The peer stops, and later returns.
     b.stop();
     a.wait_for("the peer is gone", |s| s.contains("connection:Connecting"));
     device.write(2 << 20, &[9; 4096], false).unwrap();
     assert_eq!(device.read(2 << 20, 4096).unwrap()[..], [9; 4096]);
-    // Every other block: such a bitmap is no shorter as run lengths.
+    // Write every other block, because run-length encoding does not shrink such a bitmap.
     for block in (0..4000_u64).step_by(2) {
         device.write((16 << 20) + block * 4096, &[block as u8; 4096], false).unwrap();
     }
@@ -69,7 +69,7 @@ fn a_write_is_on_both_disks_and_what_was_missed_is_copied() {
     drop(device);
     let proc = show::proc(&a.replicator.view().unwrap());
     assert!(proc.contains(" 0: cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C r-----"), "{proc}");
-    // 8 KiB, 3 MiB, 4 KiB and 2000 blocks were written; the first two and the resyncs went to the peer.
+    // The writes were 8 KiB, 3 MiB, 4 KiB and 2000 blocks. The first two writes and the resyncs were sent to the peer.
     let done = a.replicator.view().unwrap()[0].volumes[0].done;
     let written = (3 << 20) + 8192 + 4096 + 2000 * 4096;
     assert!(
@@ -83,9 +83,9 @@ fn a_write_is_on_both_disks_and_what_was_missed_is_copied() {
     b.stop();
 }
 
-/// Everything in its order, from the beginning to the end.
+/// Checks that the event log has the expected events in order, from creation to destruction.
 fn listeners_heard(node: &Node) {
-    // All of them are there still: their numbers are the last ones.
+    // The log still holds all events, and they have the most recent sequence numbers.
     let log = node.replicator.news();
     let first = (0..4096).map(|n| log.next() - n).take_while(|n| !log.read(*n, Duration::ZERO).anew).last();
     let news = log.read(first.unwrap(), Duration::ZERO);
@@ -153,7 +153,7 @@ fn what_differs_is_found_and_mended_and_who_leaves_says_so() {
     a.device(Action::NewCurrentUuid { clear_bitmap: true });
     a.device(Action::Primary { force: false });
     a.open().write(0, &vec![1; 40_960], true).unwrap();
-    // Somebody writes to a disk behind the replicator's back.
+    // Write to the secondary's disk directly, bypassing the replicator.
     let file = std::fs::File::options().write(true).open(&b.disk).unwrap();
     file.write_all_at(&[2; 100], 12_288).unwrap();
     file.write_all_at(&[3; 5000], 9 << 20).unwrap();
@@ -176,7 +176,7 @@ fn what_differs_is_found_and_mended_and_who_leaves_says_so() {
     let address = |port| Address { family: Family::Ipv4, ip: "127.0.0.1".into(), port };
     b.ask(&Request::Disconnect { local: address(two), peer: address(one), force: false });
     assert_eq!(b.device(Action::ConnectionState), "StandAlone\n");
-    // Who left calls again while the other one has paused.
+    // The node that disconnected reconnects while its peer is between connection attempts.
     b.connect([two, one], false);
     b.wait_for("another connection", synced);
     b.ask(&Request::Disconnect { local: address(two), peer: address(one), force: false });
@@ -200,14 +200,14 @@ fn a_primary_whose_daemon_was_away_asks_before_it_goes_on() {
     a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
     a.device(Action::NewCurrentUuid { clear_bitmap: true });
     a.device(Action::Primary { force: false });
-    // One daemon ends in order, the next one without a word.
+    // The first daemon shuts down cleanly, and the next one crashes.
     let mut kept = a.replicator.kept();
     a.replicator.stand_down(Duration::from_secs(10));
     a.stop();
     for _ in 0..2 {
         let a = Node::without_resources(folder.path(), 0);
         assert_eq!(a.replicator.restore(&kept), Vec::<String>::new());
-        // Written before the peer is there, or while both meet.
+        // This write is submitted before or during the handshake with the peer.
         a.open().write(0, &[5; 4096], false).unwrap();
         assert_eq!((a.device(Action::Role), b.bytes(0, 4096)), ("Primary/Secondary\n".into(), vec![5; 4096]));
         kept = a.replicator.kept();
@@ -240,7 +240,7 @@ fn both_disks_grow_while_the_device_is_in_use() {
     let size = || a.registry.get("/dev/drbd0").unwrap().geometry().size_bytes;
     let before = size();
     for node in [&a, &b] {
-        // What was there before counts as different, and is made equal.
+        // The new space initially differs between the disks, and must be resynced.
         let file = std::fs::File::options().write(true).open(&node.disk).unwrap();
         file.set_len(SIZE + (32 << 20)).unwrap();
         file.write_all_at(&[node.minor as u8 + 1; 4096], SIZE + (16 << 20)).unwrap();
@@ -265,7 +265,7 @@ fn both_disks_grow_while_the_device_is_in_use() {
 fn a_resync_keeps_to_the_speed_that_somebody_wants() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = (Node::start(folder.path(), 0), Node::start(folder.path(), 1));
-    // 63 MiB at this speed are never copied before the test looks.
+    // At this rate, the 63 MiB cannot be copied before the test checks the progress.
     let settings =
         vec![("c-plan-ahead".to_owned(), "0".to_owned()), ("resync-rate".to_owned(), "100k".to_owned())];
     let slow = replicator_conf::request::Changes { set_defaults: false, settings };
@@ -312,7 +312,7 @@ fn two_that_were_both_the_first_primary_are_brought_together_by_a_full_copy() {
         node.open().write(1 << 20, &[byte; 4096], true).unwrap();
     }
     let file = std::fs::File::options().write(true).open(&b.disk).unwrap();
-    // What was on a disk before it was replicated is in no bitmap.
+    // Data that was on a disk before it was replicated is in no bitmap.
     file.write_all_at(&[3; 4096], 30 << 20).unwrap();
     let [one, two] = ports();
     a.connect([one, two], false);
@@ -340,7 +340,7 @@ fn two_that_were_both_the_first_primary_are_brought_together_by_a_full_copy() {
     });
     b.wait_for("the resync", synced);
     assert!(a.bytes(0, 60 << 20) == b.bytes(0, 60 << 20), "both say that they are the same");
-    // Two primaries meet only where that is allowed.
+    // Two primaries may connect only if dual primary is allowed.
     b.ask(&Request::Disconnect { local: address(two), peer: address(one), force: false });
     b.device(Action::Primary { force: false });
     b.connect([two, one], false);
@@ -375,7 +375,7 @@ fn a_fence_handler_that_fails_or_works_too_late_lets_nobody_go_on() {
     a.wait_for("both have met", |s| s.contains("peer-disk:Inconsistent"));
     a.device(Action::NewCurrentUuid { clear_bitmap: true });
     a.device(Action::Primary { force: false });
-    // The peer is back before the first run ends, and lost again.
+    // The peer returns before the first run ends, and is then lost again.
     b.stop();
     let first = next_run();
     let b = come();
@@ -391,7 +391,7 @@ fn a_fence_handler_that_fails_or_works_too_late_lets_nobody_go_on() {
         waits(&write);
         first.send(Some(4)).unwrap();
         waits(&write);
-        // Killed, or out of time.
+        // The handler was killed or timed out.
         second.send(None).unwrap();
         waits(&write);
         let b = come();
@@ -436,7 +436,7 @@ fn a_part_of_the_disks_is_used_and_more_of_it_later() {
     }
     assert_eq!(limit(98304, &a).code, 0);
     both_have(&|size| size == 98304);
-    // The other node was told, too: it may lift the limit.
+    // The peer has learned the limit too, so it can lift it.
     assert_eq!(limit(0, &b).code, 0);
     both_have(&|size| size > 130_000);
     a.stop();
@@ -477,10 +477,10 @@ fn a_node_that_grew_alone_is_followed() {
         node.wait_for("equal disks", synced);
     }
     a.stop();
-    // Its last writes are over when its lock is.
+    // The node's last writes have finished once its file lock is released.
     let (disk, now) = (folder.path().join("disk0"), Instant::now());
     drop(FileDevice::take_over(&disk, &FileOptions::default(), now).unwrap());
-    // As if its power had gone between both nodes' steps.
+    // Simulate a power loss after this node grew, but before its peer did.
     let file = std::fs::File::options().read(true).write(true).open(folder.path().join("disk0")).unwrap();
     let layout = Layout::new(Place::Internal, SIZE, Stripes::default()).unwrap();
     let mut block = [0; 4096];
@@ -520,7 +520,7 @@ fn a_dry_run_copies_nothing_and_ends() {
         ("Inconsistent/DUnknown\n".into(), vec![0; 4096])
     );
     assert_eq!(b.replicator.kept().connection("r0"), None);
-    // The other node still waits for a peer that means it.
+    // The other node still waits for a real connection.
     b.connect([two, one], false);
     b.wait_for("the resync", synced);
     assert_eq!(b.bytes(0, 4096), vec![1; 4096]);
@@ -577,7 +577,7 @@ fn a_peer_whose_disk_hangs_is_left_behind() {
     b.registry.insert("/dev/slow", Arc::new(Gated::new(Arc::new(file), Arc::clone(&gate)))).unwrap();
     let b = b.attached_to("/dev/slow".into(), DiskOptions::default());
     let [one, two] = ports();
-    // Half a second, twice.
+    // The peer is dropped after two timeouts of 0.5 s.
     let options = || NetOptions { timeout_tenths: 5, ko_count: 2, ..NetOptions::default() };
     a.connect_with([one, two], options(), false);
     b.connect_with([two, one], options(), false);

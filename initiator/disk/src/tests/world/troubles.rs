@@ -1,4 +1,4 @@
-//! What goes wrong in a world.
+//! Fault injection for the simulation.
 
 use super::*;
 
@@ -53,13 +53,13 @@ impl World {
         Ok(())
     }
 
-    /// The initiator loses a session. The target may go on for a while with what it has received.
+    /// The initiator loses a session. The target may keep executing the commands that it has received for a while.
     fn cut(&mut self, path: usize) {
         let Some(session) = self.links[path].session.take() else { return };
         trace!(self, "path {path} is cut");
         let arrivals =
             self.time.cancel_all(|e| matches!(e, Event::Arrive { session: s, .. } if *s == session));
-        // What was on its way arrives late, in order, up to some point.
+        // A prefix of the commands in transit still arrives, late and in order.
         let received = self.random.below(arrivals.len() as u64 + 1) as usize;
         let mut late = self.time.now();
         for event in arrivals.into_iter().take(received) {
@@ -75,7 +75,7 @@ impl World {
         self.lose(path);
     }
 
-    /// Tells the disk that a path's session is lost, and plans its return.
+    /// Notifies the disk that a path's session is lost, and schedules the path's return.
     fn lose(&mut self, path: usize) {
         let id = PathId(path as u32);
         let first = self.random.one_in(2);
@@ -104,14 +104,14 @@ impl World {
         if self.links[path].turn != turn {
             return;
         }
-        // The login replaces what the target still has, and waits for its last operation, or does not.
+        // The login replaces the target's old sessions. Unless the target is lax, it waits for their last operations.
         for session in std::mem::take(&mut self.links[path].old) {
             if self.lax { self.target.close(session) } else { self.target.logout(session) }
         }
         if !self.lax && self.target.is_settling() {
             return self.soon(50, 200, Event::Up { path, turn });
         }
-        // A new session in place of the old one: its scan takes the unit attention.
+        // Sometimes a new session replaces the old one, and its scan consumes the unit attention.
         let others = self.links.iter().any(|l| l.session.is_some());
         let anew = others && self.random.one_in(4);
         trace!(self, "path {path} is back{}", if anew { " as a new one" } else { "" });
@@ -134,7 +134,7 @@ impl World {
         }
     }
 
-    /// The target loses its power: sessions, tasks and cache are gone.
+    /// The target loses power, and with it its sessions, tasks and cache.
     fn power_loss(&mut self) -> Result<(), String> {
         trace!(self, "the target loses its power");
         for path in 0..self.links.len() {
@@ -158,7 +158,7 @@ impl World {
         Ok(())
     }
 
-    /// The disk's cache is gone: what was flushed has to be there.
+    /// Drops the disk's cache, and checks that all flushed data has survived.
     fn crash(&mut self) -> Result<(), String> {
         self.target.lose_power();
         self.target.device.crash(InFlight::Fail);

@@ -1,4 +1,4 @@
-//! A target that is played by hand: it answers the login, and then says what a test has it say.
+//! A scripted target. It completes the login, and then sends whatever the test specifies.
 #![allow(dead_code, missing_docs, clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub struct Peer {
     pub window: u32,
     pub actions: Vec<Action>,
     pub done: Vec<(u64, Completed)>,
-    /// Bytes that a receive gets at most.
+    /// The maximum number of bytes per receive.
     pub piece: usize,
     pub closed: bool,
 }
@@ -57,7 +57,7 @@ pub fn config() -> SessionConfig {
     }
 }
 
-/// A PDU with its data, as it travels without digests.
+/// Encodes a PDU and its data, without digests.
 pub fn wire(pdu: &Response, data: &[u8]) -> Vec<u8> {
     let mut bhs = [0; BHS_LEN];
     pdu.encode(&mut bhs);
@@ -69,7 +69,7 @@ pub fn wire(pdu: &Response, data: &[u8]) -> Vec<u8> {
 }
 
 impl Peer {
-    /// Connected, with the first request on its way.
+    /// Returns a connected session whose first Login Request is ready to send.
     pub fn connected(config: SessionConfig) -> Peer {
         let (pool, mut rng, now) = (Pool::default(), SeededRandom::new(5), Mono::from_nanos(1_000_000_000));
         let s = Session::new(&mut Cx { now, pool: &pool, entropy: &mut rng }, config);
@@ -91,7 +91,7 @@ impl Peer {
         p
     }
 
-    /// Takes the connection that is asked for.
+    /// Accepts the connection that the session requests.
     pub fn connect(&mut self) {
         let conn = loop {
             match self.s.poll_action().expect("a connection is wanted") {
@@ -125,7 +125,7 @@ impl Peer {
         }
     }
 
-    /// Answers the login as a target would that agrees to everything.
+    /// Completes the login as a target that agrees to everything.
     pub fn login(&mut self) {
         let mut negotiator = Negotiator::leading(Role::Target, Settings::default());
         loop {
@@ -158,7 +158,7 @@ impl Peer {
         }
     }
 
-    /// Everything that the initiator sends now.
+    /// Returns all bytes that the initiator has ready to send.
     pub fn sent(&mut self) -> Vec<u8> {
         let mut bytes = vec![];
         while let Some(batch) = near!(self, take_tx, self.conn, 64, 256 * 1024) {
@@ -169,7 +169,7 @@ impl Peer {
         bytes
     }
 
-    /// The same as PDUs with their data.
+    /// Returns the initiator's pending output as PDUs with their data.
     pub fn requests(&mut self) -> Vec<(Request, Vec<u8>)> {
         let bytes = self.sent();
         let (mut at, mut out) = (0, vec![]);
@@ -238,7 +238,7 @@ impl Peer {
         near!(self, submit, token, command);
     }
 
-    /// Sends a command and gives its tag.
+    /// Sends a command, and returns its tag.
     pub fn command(&mut self, token: u64, data: Data) -> Tag {
         self.submit(token, data);
         match &self.requests()[..] {
@@ -247,7 +247,7 @@ impl Peer {
         }
     }
 
-    /// Why the session was lost.
+    /// Returns the reason why the session was lost.
     pub fn why(&mut self) -> String {
         self.poll();
         let at = self.actions.iter().position(|a| matches!(a, Action::Down { .. }));
