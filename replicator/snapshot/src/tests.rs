@@ -1,4 +1,5 @@
-//! A disk that is written to while a store keeps what it was; both lose their power at any moment, and forget and tear.
+//! Writes to a disk while a snapshot store preserves its old contents. Both devices lose power at any moment, and lose or tear
+//! unflushed writes.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,7 +17,7 @@ use super::{About, Figures, HEADER_BYTES, Happened, Header, Keeper, Kept, MAP_PA
 
 const SIZE: u64 = 1 << 20;
 const CHUNK: u64 = 8192;
-/// The token of what a test waits for at once.
+/// The token of a request that the test waits for synchronously.
 const ASKED: u64 = 7;
 
 fn about(id: u32) -> About {
@@ -38,7 +39,7 @@ fn header(id: u32) -> Header {
     Header { chunk_bytes: CHUNK, ..Header::new(about(id), SIZE - 512, 512) }
 }
 
-/// Who waits for requests.
+/// Collects completed requests.
 #[derive(Default)]
 struct Ended(RefCell<Vec<(u64, Request)>>);
 
@@ -48,14 +49,14 @@ impl Complete for Ended {
     }
 }
 
-/// A machine with both disks.
+/// A simulated host with the disk and its stores.
 struct Machine {
     context: ChannelContext,
     disk: FaultDevice,
     stores: Vec<FaultDevice>,
     ended: Rc<Ended>,
     now: Mono,
-    /// Bytes that stores may take.
+    /// The free space for stores, in bytes.
     room: Arc<AtomicU64>,
 }
 
@@ -72,7 +73,7 @@ impl Machine {
         }
     }
 
-    /// Lets a moment pass.
+    /// Advances the simulation by one time step.
     fn step(&mut self) {
         self.now = self.now + Duration::from_micros(50);
         self.disk.advance(self.now);
@@ -85,7 +86,7 @@ impl Machine {
         channel.submit(request);
     }
 
-    /// Waits for everything that was asked for.
+    /// Waits until `n` requests have completed, and returns them.
     fn wait(&mut self, n: usize) -> Vec<(u64, Request)> {
         for _ in 0..100_000 {
             if self.ended.0.borrow().len() >= n {
@@ -96,7 +97,7 @@ impl Machine {
         panic!("requests hang: {:?}", self.ended.0.borrow());
     }
 
-    /// Does one request, while others may end.
+    /// Runs one request to completion. Other requests may complete meanwhile.
     fn ask(&mut self, channel: &dyn Channel, request: Request) -> Request {
         self.submit(channel, ASKED, request);
         for _ in 0..100_000 {
@@ -115,7 +116,7 @@ impl Machine {
     }
 
     fn read(&mut self, channel: &dyn Channel, offset: u64, len: u64) -> Result<Vec<u8>, IoError> {
-        // In two buffers, as users may have it.
+        // Use two buffers, as real callers may.
         let half = (len / 1024 * 512) as usize;
         let bufs = Bufs::from_iter([half, len as usize - half].map(|n| self.context.pool.get(n)));
         let done = self.ask(channel, Request::read(offset, bufs));
@@ -131,7 +132,7 @@ impl Machine {
         Snapshot::new(header, Default::default(), Arc::new(self.stores[store].clone()), room)
     }
 
-    /// What a daemon finds that starts now.
+    /// Loads a snapshot from stable storage, as a newly started daemon would.
     fn load(&self, store: usize) -> Arc<Snapshot> {
         let read = |at: u64, len: u64| {
             let mut bytes = vec![0; len as usize];
@@ -152,7 +153,7 @@ impl Machine {
         Keeper::new(block::BlockDevice::open(&self.disk, &self.context).unwrap(), &self.context)
     }
 
-    /// All that a snapshot has.
+    /// Reads a whole snapshot.
     fn look(&mut self, snapshot: &Arc<Snapshot>) -> Result<Vec<u8>, IoError> {
         let disk = self.disk.clone();
         let kept = Kept::new(Arc::clone(snapshot), move || Ok(Arc::new(disk.clone())));
@@ -173,7 +174,7 @@ fn random_bytes(random: &mut SeededRandom, len: u64) -> Vec<u8> {
     vec![byte; len as usize]
 }
 
-/// A change somewhere: of a few blocks as a rule, of much sometimes.
+/// Returns a random change, which is usually short and sometimes long.
 fn change(random: &mut SeededRandom) -> Request {
     let blocks = if random.next_u64().is_multiple_of(8) { 300 } else { 24 };
     let len = (1 + random.next_u64() % blocks) * 512;
@@ -187,7 +188,7 @@ fn change(random: &mut SeededRandom) -> Request {
     }
 }
 
-/// Fills a disk, the last part of it with zeroes; what it has.
+/// Fills the disk with random data followed by zeroes, and returns its contents.
 fn fill(machine: &mut Machine, random: &mut SeededRandom) -> Vec<u8> {
     let mut all = Vec::new();
     for _ in 0..SIZE / 4096 * 3 / 4 {
@@ -214,7 +215,7 @@ fn after_each_crash_the_old_state_is_there_byte_for_byte() {
                 (0..random.next_u64() % 30).for_each(|_| machine.step());
             }
             if life == 2 {
-                // Also while it is written to.
+                // The snapshot must also read correctly while writes are in flight.
                 let now = machine.now;
                 assert!(machine.look(&snapshot).is_ok_and(|found| found == before), "seed {seed} at {now:?}");
             }
@@ -245,7 +246,7 @@ fn a_second_snapshot_begins_with_what_was_written_before_it_and_the_first_one_le
             );
             machine.step();
         }
-        // Some of these are under way.
+        // Some of these writes are still in flight.
         keeper.hold();
         let two = machine.make(1);
         let mut later = Vec::new();
@@ -352,7 +353,7 @@ fn a_store_of_somebody_else_is_refused_with_what_would_be_right() {
     assert!(Header::decode(&damaged).unwrap_err().to_string().contains("checksum"));
     let long = Header { about: About { disk: "x".repeat(20_000), ..about(1) }, ..good };
     assert!(long.encode().unwrap_err().to_string().contains("path is too long"));
-    // The largest disk that there may be has a map of 64 MiB.
+    // The largest permitted disk has a map of 64 MiB.
     let huge = Header::new(about(1), 1 << 50, 512);
     assert!(u64::from(huge.layout().map_pages) * MAP_PAGE_BYTES <= 64 << 20);
 }

@@ -27,7 +27,7 @@ impl Daemon {
         self.control.apply(request, &mut self.backend).response.map_err(|r| r.error)
     }
 
-    /// A request to target 1, LUN 1.
+    /// Sends a request for target 1, LUN 1.
     fn ask(&mut self, mode: Mode, op: Op, payload: &str) -> Result<String, TgtError> {
         self.send(&Request { tid: 1, lun: 1, payload: payload.to_owned(), ..Request::new(mode, op) })
     }
@@ -226,7 +226,7 @@ fn a_busy_target_goes_only_by_force() {
 
 #[test]
 fn accounts_that_are_unbound_leave_no_hole() {
-    // tgt 1.0.85 crashes at the show.
+    // tgt 1.0.85 crashes on the `show` at the end of this sequence.
     let mut d = Daemon::with_target();
     for user in ["a", "b", "c"] {
         d.ok(Mode::Account, Op::New, &format!("user={user},password=p"));
@@ -382,7 +382,7 @@ proptest! {
     #[test]
     fn any_requests_leave_a_state_that_restores(requests in proptest::collection::vec(any_request(), 1..60)) {
         let mut d = Daemon::new();
-        // What the changes make of the first state.
+        // The initial state with each change's delta applied.
         let mut followed = d.control.saved_for_next_start();
         for request in &requests {
             let before = d.control.saved();

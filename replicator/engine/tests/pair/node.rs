@@ -1,4 +1,4 @@
-//! A node of the tests: a replicator with a file for its disk.
+//! A test node: a replicator with a file as its disk.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -37,7 +37,7 @@ pub fn create_with(path: &Path, bytes: u64) {
     create_at(path, bytes, Place::Internal, layout.data_sectors_max());
 }
 
-/// Metadata at a place of a file, for so many sectors of data.
+/// Creates a file of `bytes` bytes with metadata at `place`, for `sectors` sectors of data.
 pub fn create_at(path: &Path, bytes: u64, place: Place, sectors: u64) {
     let file = std::fs::File::create(path).unwrap();
     file.set_len(bytes).unwrap();
@@ -53,7 +53,7 @@ pub fn create_at(path: &Path, bytes: u64, place: Place, sectors: u64) {
 
 pub type Handler = Arc<dyn Fn(&str, u32) -> Option<i32> + Send + Sync>;
 
-/// Handlers that were called, with their devices.
+/// The handlers that were called, with their minor numbers.
 pub static CALLED: Mutex<Vec<(String, u32)>> = Mutex::new(Vec::new());
 
 pub fn handler(name: &str, minor: u32) -> Option<i32> {
@@ -77,7 +77,7 @@ impl Node {
         Node::of_cluster(folder, minor, cluster, Arc::new(handler)).attached(DiskOptions::default())
     }
 
-    /// A primary and its peer, connected and with the same data; and the ports of both.
+    /// Returns a primary and its peer, connected and in sync, and their ports.
     pub fn two(folder: &Path) -> (Node, Node, [u16; 2]) {
         let (a, b, [one, two]) = (Node::start(folder, 0), Node::start(folder, 1), ports());
         a.device(Action::Primary { force: true });
@@ -87,7 +87,7 @@ impl Node {
         (a, b, [one, two])
     }
 
-    /// With its resource and its disk.
+    /// Creates the node's resource, and attaches its disk.
     pub fn attached(self, options: DiskOptions) -> Node {
         let disk = self.disk.display().to_string();
         self.attached_to(disk, options)
@@ -115,7 +115,7 @@ impl Node {
     }
 
     pub fn of_cluster(folder: &Path, minor: u32, cluster: Arc<dyn Cluster>, handler: Handler) -> Node {
-        // The first test sets it for all.
+        // The first test installs the subscriber for all tests.
         let _ = tracing_subscriber::fmt().with_test_writer().without_time().try_init();
         let disk = folder.join(format!("disk{minor}"));
         if !disk.exists() {

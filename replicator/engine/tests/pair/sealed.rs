@@ -1,4 +1,4 @@
-//! Two nodes of one cluster: their connections are encrypted, or there are none.
+//! Tests that two nodes of one cluster connect with encryption or not at all.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
@@ -16,7 +16,7 @@ use testkit::wait::wait_for_state;
 use super::{Node, courts, ports, synced};
 
 impl Node {
-    /// Waits until the connection is as `found` says of what it is encrypted with, and of why there is none.
+    /// Waits until `found` accepts the connection's cipher and its error message.
     fn connection(&self, what: &str, found: impl Fn(Option<&str>, &str) -> bool) {
         let connection = || self.replicator.view().unwrap()[0].connection.clone().unwrap();
         wait_for_state(what, connection, |c| {
@@ -51,12 +51,12 @@ fn nodes_of_a_cluster_meet_encrypted_or_say_why_not() {
     for node in [&a, &b] {
         node.complains("has another cluster key");
     }
-    // Nobody has to begin anew.
+    // The nodes retry automatically, so neither needs a new connect request.
     *courts[1].name.lock().unwrap() = "other";
     courts[1].key.store(1, Ordering::Release);
     a.complains("calls itself node2 (other/2/1/1), where drbd.conf means node2 (c/2)");
     b.complains("calls itself node1 (c/1/1/1), where drbd.conf means node1 (other/1)");
-    // The node was fenced, and knows nothing of it.
+    // The second node has been fenced, and does not know it.
     *courts[0].ended.lock().unwrap() = Some("c/2/1/4".parse().unwrap());
     *courts[1].name.lock().unwrap() = "c";
     a.complains("node2 is there as c/2/1/1, and that life of it is over since c/2/1/4");
@@ -91,7 +91,7 @@ fn a_plain_peer_is_refused_until_an_admin_allows_it_and_then_until_it_encrypts()
     }
     a.device(Action::Primary { force: true });
     b.wait_for("all is copied", synced);
-    // The other node is upgraded, and nobody tells this one.
+    // The peer is upgraded, without any change on this node.
     b.ask(&Request::Disconnect { local: address(two), peer: address(one), force: false });
     courts[1].key.store(1, Ordering::Release);
     b.connect([two, one], false);
@@ -102,16 +102,16 @@ fn a_plain_peer_is_refused_until_an_admin_allows_it_and_then_until_it_encrypts()
     b.stop();
 }
 
-/// Somebody between two nodes.
+/// A proxy between two nodes that can corrupt their traffic.
 struct Between {
     port: u16,
-    /// Bytes of the first node's next messages are changed, from this length on; 0: of none.
+    /// The proxy corrupts the first node's next chunk of at least this length. 0 disables corruption.
     changes_from: Arc<AtomicUsize>,
     ends: Arc<AtomicBool>,
     thread: JoinHandle<()>,
 }
 
-/// Carries what comes on one socket to the other, until one of them ends.
+/// Forwards data from one socket to the other until either closes.
 fn carry(mut from: TcpStream, mut to: TcpStream, changes: Option<&(Arc<AtomicUsize>, Arc<AtomicBool>)>) {
     let mut bytes = vec![0; 256 << 10];
     while let Ok(count @ 1..) = from.read(&mut bytes) {
@@ -128,13 +128,14 @@ fn carry(mut from: TcpStream, mut to: TcpStream, changes: Option<&(Arc<AtomicUsi
         }
     }
     for end in [from, to] {
-        // It may have ended already.
+        // The socket may already be closed.
         let _ = end.shutdown(Shutdown::Both);
     }
 }
 
 impl Between {
-    /// Takes connections to a port. Bytes are changed of who makes them, or else of who is called; then no more are made while it refuses.
+    /// Proxies connections to the port `to`. It corrupts the caller's bytes if `changes_calls` is set, and otherwise the
+    /// callee's. After that, it forwards no new connections while `refuses` is set.
     fn new(to: u16, changes_calls: bool, refuses: &Arc<AtomicBool>) -> Between {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -163,7 +164,7 @@ impl Between {
         Between { port, changes_from, ends, thread }
     }
 
-    /// After both nodes have ended.
+    /// Stops the proxy. Both nodes must have stopped already.
     fn stop(self) {
         self.ends.store(true, Ordering::Release);
         TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).unwrap();
@@ -176,7 +177,7 @@ fn what_was_changed_on_its_way_reaches_no_disk() {
     let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
     let [a, b] = [0, 1].map(|n| Node::start_in(folder.path(), n, courts[n as usize].clone()));
     let [one, two] = ports();
-    // What the first node says, whoever made the connection.
+    // Corrupt the first node's traffic, whichever node made the connection.
     let refuses = Arc::new(AtomicBool::new(false));
     let between = [Between::new(two, true, &refuses), Between::new(one, false, &refuses)];
     a.connect([one, between[0].port], false);

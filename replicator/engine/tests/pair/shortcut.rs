@@ -1,4 +1,5 @@
-//! Reads of a user whose thread has a ring that turns, as a target's has: they go to the disk from there, and keep to all rules.
+//! Tests reads from a thread that runs its own ring, as a target's threads do. Such reads go directly to the disk, and must still
+//! follow all rules.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -44,7 +45,7 @@ impl User {
         self
     }
 
-    /// The first byte of what was read, if that comes in time.
+    /// Returns the first byte of the read, if it completes within `time`.
     fn within(&self, time: Duration) -> Option<u8> {
         let began = Instant::now();
         loop {
@@ -66,7 +67,7 @@ impl User {
         self.within(Duration::from_millis(200)).is_none()
     }
 
-    /// Reads while the replicator's thread does nothing.
+    /// Reads while the replicator's thread is blocked.
     fn reads_past(&self, node: &Node, offset: u64) -> u8 {
         let (go_on, held) = std::sync::mpsc::channel::<()>();
         assert!(node.home.run(move |_| _ = held.recv()));
@@ -76,7 +77,7 @@ impl User {
     }
 }
 
-/// A primary and its peer, each with a gate before its disk.
+/// Returns a primary and its peer, each with an I/O gate in front of its disk.
 fn behind_gates(folder: &std::path::Path) -> [(Node, Arc<Gate>); 2] {
     let nodes = [0, 1].map(|minor| {
         let (node, gate) = (Node::without_resources(folder, minor), Arc::new(Gate::default()));
@@ -156,7 +157,7 @@ fn a_disk_that_is_detached_is_free_and_the_next_one_is_read() {
     a.ask(&Request::Attach { minor: a.minor, disk, meta_disk, options });
     assert_eq!(user.asks(0).gets(), 2);
     a.wait_for("the disk is whole", synced);
-    // The source may have yet to say that it knows of the end.
+    // The source may not have acknowledged the end of the resync yet.
     a.open().write(0, &[3; 4096], false).unwrap();
     a.open().flush().unwrap();
     assert_eq!(user.reads_past(&a, 0), 3);

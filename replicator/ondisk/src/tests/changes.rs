@@ -1,4 +1,4 @@
-//! Changes that are cut off at each of their steps.
+//! Interrupts metadata changes at each of their steps.
 
 use base::Entropy;
 use base::random::SeededRandom;
@@ -156,7 +156,7 @@ fn data_do_not_lose_their_end() {
     let (_, superblock, layout) = made(64 * MIB, Stripes::default());
     assert_eq!(relocate(&superblock, &layout, 64 * MIB + 512).unwrap(), (layout, vec![]));
     assert!(matches!(relocate(&superblock, &layout, 63 * MIB), Err(NoRoom::Data { .. })));
-    // One sector more, and the bitmap needs another block.
+    // With one more sector, the bitmap needs another block.
     let (_, mut superblock, layout) = made(128 * MIB, Stripes::default());
     superblock.size_sectors = layout.data_sectors_max();
     assert!(matches!(relocate(&superblock, &layout, 128 * MIB + 512), Err(NoRoom::Data { .. })));

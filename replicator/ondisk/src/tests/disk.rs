@@ -10,11 +10,11 @@ use crate::superblock::Block;
 
 const BLOCK: u64 = 4096;
 
-/// See the module. Blocks that were never written are zeroes.
+/// A simulated disk with a volatile cache. Blocks that were never written read as zeroes.
 #[derive(Clone, Default)]
 pub struct Disk {
     medium: BTreeMap<u64, Block>,
-    /// What was written since the last flush, in its order.
+    /// The writes since the last flush, in order.
     cache: Vec<(u64, Block)>,
 }
 
@@ -38,7 +38,7 @@ impl Disk {
         self.medium.extend(self.cache.drain(..));
     }
 
-    /// The power goes: each write that no flush covered is there, or not, or some of its sectors are.
+    /// Cuts the power. Each unflushed write is kept, lost, or kept only in some sectors.
     pub fn crash(&mut self, random: &mut SeededRandom) {
         for (offset, block) in std::mem::take(&mut self.cache) {
             let sectors = match random.below(3) {
@@ -77,7 +77,7 @@ impl Disk {
         }
     }
 
-    /// Does the steps; where `cut` is one of them, the power goes there. Whether all were done.
+    /// Applies the steps, and cuts the power before step `cut` if there is such a step. Returns whether all steps were applied.
     pub fn change(&mut self, steps: &[Step], cut: usize, random: &mut SeededRandom) -> bool {
         steps.iter().take(cut).for_each(|step| self.apply(step));
         if cut < steps.len() {

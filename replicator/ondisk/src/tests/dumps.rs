@@ -1,4 +1,4 @@
-//! Dumps that are written and read.
+//! Tests writing and parsing metadata dumps.
 
 use proptest::prelude::*;
 
@@ -61,7 +61,7 @@ fn a_dump_is_read_again() {
     let dump = Dump::new(text.bytes()).unwrap();
     assert_eq!((dump.superblock, dump.stripes), (superblock, layout.stripes));
     assert_eq!(words(&text), [3; 512]);
-    // As 8.3 wrote it.
+    // The format that DRBD 8.3 wrote.
     let old: String = text
         .lines()
         .filter(|l| !l.starts_with("al-") && !l.starts_with("la-peer"))

@@ -1,6 +1,7 @@
-//! Lives of a device: writes, some of which the peer misses, then a crash, then what the next life finds.
+//! Simulates a device across crashes: it takes writes, some of which the peer misses, then crashes and recovers.
 //!
-//! Whatever happens, a block that may differ from the peer's has a bit on the medium or lies in an extent of the log there.
+//! At all times, a block that may differ from the peer's copy must have a bit set on stable storage, or lie in an extent of the
+//! on-disk activity log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,9 +16,9 @@ use crate::change::{create, recover};
 use crate::log::{Begun, EXTENT_BLOCKS, replay};
 use crate::{Flags, Io, IoKind, Layout, Metadata, Place, Stripes, Superblock};
 
-/// With more pages of the bitmap than there is room for in memory.
+/// Large enough that the bitmap has more pages than are cached in memory.
 const DEVICE_BYTES: u64 = 40 << 30;
-/// The fewest that a log may have.
+/// The smallest permitted activity log.
 const SLOTS: u16 = 7;
 const DEPTH: usize = 64;
 
@@ -28,14 +29,14 @@ struct World {
     blocks: u64,
     metadata: Metadata,
     ios: Vec<Io>,
-    /// Writes that wait for the log, and those that go on.
+    /// Writes that wait for the activity log. `writing` has those in flight.
     waiting: BTreeMap<u64, Range<u64>>,
     writing: Vec<Range<u64>>,
-    /// Blocks of which the peer has another state, apart from those being written; of long writes some.
+    /// Blocks that differ on the peer, excluding those being written. Long writes are represented by a sample of their blocks.
     stale: BTreeSet<u64>,
     next_id: u64,
     granted: u64,
-    /// Writes there are answered, and not done.
+    /// Metadata writes in this range are acknowledged but dropped.
     loses: Range<u64>,
 }
 
@@ -83,7 +84,7 @@ impl World {
 
     fn begin(&mut self) {
         let len = self.random.pick(&[1, 1, 2, 300, 2000]);
-        // Some extents are written again and again.
+        // Some extents are written repeatedly.
         let place = if self.random.one_in(3) { 5 * EXTENT_BLOCKS } else { self.blocks };
         let first = self.random.below(place - len);
         let (id, blocks) = (self.next_id, first..first + len);
@@ -104,7 +105,7 @@ impl World {
         self.metadata.end(&blocks);
     }
 
-    /// The first blocks that are out of sync and not being written are sent to the peer.
+    /// Resyncs the next out-of-sync blocks that are not being written.
     fn resync(&mut self) {
         let mut cursor = Cursor::at(self.random.below(self.blocks));
         if let Found::Blocks(found) = self.metadata.bitmap().next_blocks(&mut cursor).unwrap() {
@@ -135,7 +136,7 @@ impl World {
         }
     }
 
-    /// The power goes; the next life begins with what is on the medium, and may be cut off in that as well.
+    /// Cuts the power, then recovers from stable storage. The recovery may be interrupted too.
     fn crash(&mut self) {
         for io in self.ios.drain(..) {
             if let IoKind::Write(block) = io.kind {
@@ -236,7 +237,7 @@ fn every_write_gets_its_turn() {
     each_seed(20, |seed| {
         let mut world = World::new(seed);
         (0..3000).for_each(|_| world.step());
-        // From now on the extents that are in the log are written without end.
+        // The extents that are in the log keep receiving writes, which must not starve the waiting ones.
         let mut oldest: Vec<u64> = world.waiting.keys().copied().collect();
         let mut steps = 0;
         while !oldest.is_empty() {

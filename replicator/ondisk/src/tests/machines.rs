@@ -1,4 +1,4 @@
-//! The log and the bitmap, each by itself.
+//! Tests the activity log and the bitmap separately.
 
 use crate::bitmap::{BitmapError, Cursor, Found, Held, PAGE_BITS, PageIo};
 use crate::log::{Begun, EXTENT_BLOCKS, Extents, Granted, LogError, Record, Step, Transaction};
@@ -8,7 +8,7 @@ fn extent(first: u64, count: u64) -> Extents {
     Extents::of(&(first * EXTENT_BLOCKS..(first + count) * EXTENT_BLOCKS))
 }
 
-/// Does what the log wants; gives the last transaction and what left with it.
+/// Performs the log's pending steps. Returns the last transaction, and the extents that it evicted.
 fn run(log: &mut ActivityLog) -> Option<(Transaction, Vec<u32>)> {
     let mut gone = Vec::new();
     let mut last = None;
@@ -56,7 +56,7 @@ fn what_nobody_uses_leaves_the_oldest_first() {
     run(&mut log);
     assert_eq!(log.begin(7, extent(7, 1)), Ok(Begun::Wait));
     assert_eq!((run(&mut log), granted(&mut log).len()), (None, 7));
-    // Slots are there, and yet this one waits: the one before it would wait for ever.
+    // This write's extent has a slot, but it must wait, because the earlier write could otherwise starve.
     assert_eq!(log.begin(8, extent(3, 1)), Ok(Begun::Wait));
     log.end(extent(4, 1));
     let (transaction, leaving) = run(&mut log).unwrap();
@@ -90,7 +90,7 @@ fn a_failure_ends_all_who_wait() {
     assert_eq!(log.begin(2, extent(1, 1)), Err(LogError::Failed));
 }
 
-/// Reads and writes pages of a medium of zeroes until there is nothing to do; gives what was written.
+/// Serves the bitmap's I/O from a disk of zeroes until it is idle. Returns the pages that were written.
 fn serve(bitmap: &mut Bitmap) -> Vec<u32> {
     let mut saved = Vec::new();
     while let Some(io) = bitmap.next_io() {
@@ -157,7 +157,7 @@ fn bits_that_are_set_while_a_page_is_written_are_written_again() {
     assert!(bitmap.is_saved(0, first) && !bitmap.is_saved(0, second));
     assert_eq!(serve(&mut bitmap), [0]);
     assert!(bitmap.is_saved(0, second) && bitmap.is_clean());
-    // What is cleared can be written at any time.
+    // Cleared bits can be written back at any time.
     bitmap.clear(0..1).unwrap();
     assert_eq!(bitmap.write_back(0), second);
     assert!(bitmap.is_saved(0, second) && !bitmap.is_clean());

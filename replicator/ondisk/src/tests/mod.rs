@@ -1,4 +1,4 @@
-//! Crashes at any step, on a disk that forgets and tears what was not flushed.
+//! Tests crashes at every step, on a disk that loses and tears unflushed writes.
 
 mod changes;
 mod disk;

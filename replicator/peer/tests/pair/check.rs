@@ -1,42 +1,42 @@
-//! What has to hold in a world, by name: one that breaks it says which.
+//! The simulation's named invariants. A failure reports which one was violated.
 
-/// See the table of the module above.
+/// An invariant from the table in the parent module.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Check {
     /// The users of both nodes see one disk.
     OneDisk,
-    /// A write that was answered is on both disks, if both count.
+    /// A completed write is on both disks, if both are up to date.
     OnBoth,
-    /// A node that answers alone is the only one that does.
+    /// If a disconnected node completes writes, its peer does not.
     Alone,
-    /// In the end both disks have the same, and say so.
+    /// In the end, both disks are identical and report that they are in sync.
     Same,
-    /// What a replica has is something that the primary had at one time.
+    /// A replica's contents are a state that the primary had at some time.
     InOrder,
-    /// What differs is marked on one of both disks at least, also after both lost their power.
+    /// Every differing block is marked on at least one disk, even after both nodes lose power.
     Marked,
-    /// What a flush covered is there after both lost their power.
+    /// Flushed data survives when both nodes lose power.
     Durable,
-    /// Both come to one decision when they meet, and to none but a resync while something differs.
+    /// Both nodes reach the same decision in the handshake, and that decision is a resync if blocks differ.
     Met,
-    /// Nobody is promoted on data that are not whole.
+    /// No node is promoted with inconsistent data.
     Whole,
-    /// Data that went apart are not brought together before somebody says how.
+    /// Diverged data is not merged until an administrator says how.
     Split,
-    /// A verify finds what differs, and nothing else.
+    /// A verify finds exactly the blocks that differ.
     Verified,
-    /// Each request is answered, and both nodes come to rest with each other.
+    /// Every request completes, and both nodes end up connected and idle.
     AtRest,
-    /// Neither node says what the other one cannot understand.
+    /// Neither node sends a packet that its peer cannot understand.
     Words,
-    /// Nobody gets an error while there are whole data.
+    /// No user gets an error while up-to-date data is available.
     NoError,
-    /// Nothing is written outside of the data, and no more is in memory than may be.
+    /// Nothing is written outside the data area, and memory use stays within its limits.
     Bounds,
 }
 
 impl Check {
-    /// Ends the world if that does not hold.
+    /// Panics with this invariant's name unless `holds` is true.
     #[track_caller]
     pub fn demand(self, holds: bool, why: impl FnOnce() -> String) {
         assert!(holds, "{self:?}: {}", why());

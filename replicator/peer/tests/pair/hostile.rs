@@ -1,5 +1,5 @@
-//! A peer that says whatever its packets can say, when it likes. Nothing panics, nothing is written outside of the data, users have
-//! their answers in the end, and no more is remembered than may be.
+//! Tests a peer that sends arbitrary packets at any time. Nothing may panic or be written outside the data area, all user
+//! requests must eventually complete, and memory use must stay bounded.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -26,12 +26,12 @@ struct Hostile {
     now: Mono,
     node: Machine,
     users: Rc<Collector>,
-    /// Requests that were given out, and answered.
+    /// The number of requests submitted. `answered` counts those that completed.
     asked: u64,
     answered: u64,
 }
 
-/// Fields as a packet might have them: mostly small.
+/// Returns random packet fields, mostly with small values.
 fn fields(random: &mut SeededRandom, len: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     while bytes.len() < len {
@@ -49,7 +49,7 @@ fn fields(random: &mut SeededRandom, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Any packet that can be read, and what follows its fields.
+/// Returns a random decodable frame, and the bytes of its fields.
 fn any_packet(random: &mut SeededRandom, socket: Socket) -> (Frame, Vec<u8>) {
     loop {
         let len = random.pick(&[0, 4, 8, 16, 24, 25, 28, 32, 48, 56, 148, 24 + 4096, 24 + 8192, 100]);
@@ -112,7 +112,7 @@ impl Hostile {
         self.node.call(self.now, |r, cx| r.received(cx, 0, packet, payload));
     }
 
-    /// What an honest peer might say now: that it is as this node is.
+    /// Sends what a well-behaved peer might send now: a state or UUIDs that mirror this node's.
     fn echo(&mut self) {
         let own = self.node.resource.state(0).unwrap();
         let packet = match (self.random.below(3), self.node.resource.uuids(0)) {
@@ -237,6 +237,6 @@ fn a_peer_that_asks_without_end_has_to_wait() {
         bytes += 1 << 20;
         Check::Bounds.demand(bytes <= 65 << 20, || format!("{bytes} bytes wait for a slow disk"));
     }
-    // Both come to rest once it behaves.
+    // Both nodes become idle once the peer behaves.
     world.start_anew();
 }

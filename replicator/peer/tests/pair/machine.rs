@@ -1,4 +1,4 @@
-//! A node of this world: that of the kit, with a disk that lies as a [`Mutation`] says.
+//! A simulated node: the test kit's node, with a disk that misbehaves as a [`Mutation`] specifies.
 
 use block::{Op, Request};
 use plinth_replicator_peer::Resource;

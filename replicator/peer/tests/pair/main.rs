@@ -1,37 +1,37 @@
-//! Two nodes with one replicated device, from a seed: users on both, disks that take their time and err, links that are late and break,
-//! nodes that lose their power, admins who do things in between, and a peer that says what it likes.
+//! A seeded simulation of two nodes with one replicated device. It has users on both nodes, slow and failing disks, links that
+//! lag and break, power failures, concurrent administrator actions, and a hostile peer.
 //!
-//! What has to hold, and who sees it broken. A name in capitals is a [`check::Check`] of this world: each has a mutation in
-//! [`mutation`] that it finds, and a test that says so.
+//! The table lists the invariants and what checks them. A capitalized name is a [`check::Check`] of this simulation. Each check
+//! has a mutation in [`mutation`], and a test confirms that the check detects it.
 //!
-//! | | invariant | seen by |
+//! | | invariant | checked by |
 //! |---|---|---|
-//! | 1 | by protocol C no answered write is lost with one node | `OnBoth` at each answer, `OneDisk` at each read and in the end |
-//! | 2 | what a flush or FUA covered survives the power of both | `Durable`, after blackouts |
-//! | 3 | a replica is at any time a prefix of epochs | `InOrder`, when a replica loses its power |
+//! | 1 | with protocol C, losing one node loses no completed write | `OnBoth` at each completion, `OneDisk` at each read and at the end |
+//! | 2 | flushed and FUA writes survive a power failure on both nodes | `Durable`, after blackouts |
+//! | 3 | a replica always holds a prefix of the epochs | `InOrder`, when a replica loses power |
 //! | 4 | users of two primaries see one disk, block by block | `OneDisk` |
-//! | 5 | writes that meet are the same on both in the end | `Same`, with two primaries |
-//! | 6 | what differs has a bit or is in an active extent of the log | `Marked`, after blackouts |
-//! | 7 | a bit is cleared once both disks have the block for good | `InOrder` and `Marked`, after blackouts in a resync |
-//! | 8 | a resync never overwrites something newer | `Same` and `OneDisk`, with cuts |
-//! | 9 | the log is there before the write, may be torn, and can be applied twice | replicator/ondisk, tests `life` and `changes` |
-//! | 10 | the target of a resync serves nothing old, and nobody goes on with it | `OneDisk`, `Whole` |
-//! | 11 | two that meet decide alike, and not for nothing while blocks differ | `Met`; `decide` and `generation` for all generations |
-//! | 12 | data that went apart are not merged silently | `Split` |
-//! | 13 | states that are lost or said twice do no harm | `AtRest`, where the link breaks at any packet and states come twice |
-//! | 14 | nobody answers before the peer can do no harm | `Alone` |
+//! | 5 | conflicting writes end up the same on both nodes | `Same`, with two primaries |
+//! | 6 | a differing block has a bit set or is in an active log extent | `Marked`, after blackouts |
+//! | 7 | a bit is cleared only when the block is durable on both disks | `InOrder` and `Marked`, after blackouts in a resync |
+//! | 8 | a resync never overwrites newer data | `Same` and `OneDisk`, with link cuts |
+//! | 9 | the log precedes the write, may be torn, and can be applied twice | replicator/ondisk, tests `life` and `changes` |
+//! | 10 | a resync target serves no stale data, and cannot continue alone | `OneDisk`, `Whole` |
+//! | 11 | both nodes decide alike, and resync if blocks differ | `Met`; `decide` and `generation` for all generations |
+//! | 12 | diverged data is not merged silently | `Split` |
+//! | 13 | lost or duplicated state packets do no harm | `AtRest`, with link breaks at any packet and duplicated states |
+//! | 14 | a disconnected node completes nothing before its peer is fenced | `Alone` |
 //! | 15 | a handler that crashes, hangs or succeeds too late is safe | replicator/engine, test `fencing` |
-//! | 16 | a link that breaks at any step leaves nobody stuck | `AtRest`, with flaps |
-//! | 17 | the error of one disk costs neither a write nor a right read | `NoError`, `OnBoth`, `OneDisk` |
-//! | 18 | discards and zeros read the same on both | `OnBoth`, `OneDisk` and `Same`, with discards |
-//! | 19 | growing can be interrupted at each step | replicator/ondisk, test `changes`; here both grow in use: `Same` |
-//! | 20 | a verify finds what differs, and nothing that is being written | `Verified` |
-//! | 21 | a digest is of the bytes that are sent | replicator/engine, module `stream`; a packet owns its data |
+//! | 16 | a link that breaks at any step leaves no node stuck | `AtRest`, with flaps |
+//! | 17 | an error on one disk loses no write and corrupts no read | `NoError`, `OnBoth`, `OneDisk` |
+//! | 18 | discarded and zeroed ranges read the same on both nodes | `OnBoth`, `OneDisk` and `Same`, with discards |
+//! | 19 | growing can be interrupted at each step | replicator/ondisk, test `changes`; here both disks grow in use: `Same` |
+//! | 20 | a verify finds differing blocks, but none that are being written | `Verified` |
+//! | 21 | a digest covers the bytes that are sent | replicator/engine, module `stream`; a packet owns its data |
 //! | 22 | memory is bounded | `Bounds`, test `a_peer_that_asks_without_end_has_to_wait` |
-//! | 23 | no peer makes a node panic or write outside of its data | `Bounds`, module `hostile`; the fuzz targets `drbd-packets`, `drbd-bitmaps` and `replica` |
-//! | 24 | all of that holds with older peers | one seed of seven speaks version 95, and one 100 (`Words`); tests of the handshake |
+//! | 23 | no peer can cause a panic or a write outside the data area | `Bounds`, module `hostile`; fuzz targets `drbd-packets`, `drbd-bitmaps` and `replica` |
+//! | 24 | all of these hold with older peers | one seed in seven uses version 95, and one uses 100 (`Words`); handshake tests |
 //!
-//! `SEED=7 TRACE=1 cargo test -p plinth-replicator-peer --test pair` shows one seed.
+//! `SEED=7 TRACE=1 cargo test -p plinth-replicator-peer --test pair` traces one seed.
 
 #![allow(clippy::unwrap_used)]
 
@@ -47,15 +47,15 @@ use ::world::{each_seed, each_seed_and};
 
 use world::{Plan, equal_at_once, run, split};
 
-/// Seeds of each mutation, of which one has to show it.
+/// The number of seeds tried for each mutation. At least one must detect it.
 const SEEDS: u64 = 25;
 
-/// Runs a world of each seed, as `plan` makes it.
+/// Runs one simulation per seed, configured by `plan`.
 fn each(usual: u64, plan: impl Fn(Plan) -> Plan) {
     each_and(usual, &[], plan);
 }
 
-/// The same, and of seeds that showed a fault once.
+/// Like `each`, but also runs the regression seeds in `more`.
 fn each_and(usual: u64, more: &[u64], plan: impl Fn(Plan) -> Plan) {
     each_seed_and(usual, more, |seed| run(plan(Plan::new(seed))));
 }

@@ -1,5 +1,5 @@
-//! What the world around the machines may be made to do wrong: how its checks are tested. Nothing of that is in the product: packets,
-//! disks and answers are changed on their way.
+//! Bugs that can be injected around the state machines to test the simulation's checks. None of this is in the product: the
+//! simulation alters packets, disk I/O and completions in transit.
 
 use std::fmt;
 
@@ -9,52 +9,52 @@ use replicator_wire::{DataPacket, MetaPacket, UuidFlags, Uuids};
 use crate::check::Check;
 use crate::world::{Event, Plan, Wire, World, place, us};
 
-/// One thing that is done wrong.
+/// One injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutation {
-    /// A user hears that a write is done as soon as it was given out.
+    /// A write is reported as complete as soon as it is submitted.
     AnswerEarly,
-    /// Flushes are answered, and not done.
+    /// Flushes are acknowledged but not performed.
     SkipFlush,
-    /// Writes of the peer's do not wait for the epochs before them.
+    /// The peer's writes do not wait for earlier epochs.
     MixEpochs,
-    /// Where writes of two primaries met, who is to write again hears that its write was replaced.
+    /// After a write conflict between two primaries, the node that should retry is told that its write was superseded.
     ForgetRetry,
     /// The activity log is never written.
     DropLog,
-    /// Bits of changed blocks never reach the bitmap on the disk.
+    /// The bits of changed blocks never reach the on-disk bitmap.
     DropBitmap,
-    /// The target of a resync clears its bits before the data are there for good.
+    /// The resync target clears its bits before the data is durable.
     ClearEarly,
-    /// Data of a resync land on the disk once more, after something newer.
+    /// Resync data is written to the disk again, after a newer write.
     LandLate,
-    /// A node whose disk is not whole answers its users from it.
+    /// A node with an inconsistent disk serves reads from it.
     ServeStale,
-    /// A disk that is not whole says that it is.
+    /// An inconsistent disk claims to be up to date.
     HideInconsistent,
-    /// Each node hears that the other one has its generations.
+    /// Each node is told that its peer has the same generation UUIDs.
     SayEqual,
-    /// A state is lost on its way.
+    /// A state packet is dropped.
     LoseState,
-    /// A barrier is lost on its way.
+    /// A barrier packet is dropped.
     LoseBarrier,
-    /// Who loses its peer hears at once that it can go on.
+    /// A node that loses its peer is told immediately that the peer is fenced.
     FenceEarly,
-    /// A node does not hear that its connection is gone.
+    /// A node is not notified that its connection is lost.
     ForgetNotice,
-    /// A disk that fails says that it did what it was asked for.
+    /// A failing disk reports success.
     HideErrors,
-    /// Discards are answered, and not done.
+    /// Discards are acknowledged but not performed.
     SkipDiscard,
-    /// Digests of some blocks are wrong.
+    /// The digests of some blocks are wrong.
     WrongDigest,
-    /// The error of the one disk is given to the user, though the other one has the data.
+    /// An error on one disk reaches the user, although the other disk has the data.
     PassErrors,
 }
 
 use Mutation::*;
 
-/// Each of them, the check that has to see it, and a world in which it matters.
+/// Returns each mutation, the check that must detect it, and a plan in which it has an effect.
 pub fn all() -> Vec<(Mutation, Check, Plan)> {
     let plan = Plan::new(0);
     let two = Plan { primaries: 2, ..plan };
@@ -91,12 +91,12 @@ impl fmt::Display for Mutation {
 }
 
 impl World {
-    /// Whether that is done wrong now.
+    /// Whether `mutation` is currently active.
     pub fn does(&self, mutation: Mutation) -> bool {
         self.lies == Some(mutation)
     }
 
-    /// What becomes of something that is sent. `None`: it never comes.
+    /// Applies the active mutation to an outgoing packet. Returns `None` if the packet is dropped.
     pub fn distort(&mut self, to: usize, wire: Wire) -> Option<Wire> {
         let Some(lies) = self.lies else { return Some(wire) };
         Some(match (lies, wire) {
@@ -119,7 +119,7 @@ impl World {
         })
     }
 
-    /// What becomes of something that arrives.
+    /// Applies the active mutation to an arriving packet.
     pub fn distort_arrival(&mut self, to: usize, packet: &DataPacket, bytes: &mut [u8]) {
         match (self.lies, packet) {
             (Some(ServeStale), DataPacket::DataReply(head)) if head.id.to_u64() != 0 => {

@@ -1,4 +1,4 @@
-//! One machine alone: what it wants of its disk and of its peer, step by step.
+//! Tests one state machine alone, checking its disk and peer outputs step by step.
 
 use ::world::{FaultConfig, FaultDevice};
 use base::Mono;
@@ -81,7 +81,7 @@ fn write_during_clear_bitmap_keeps_its_bit() {
     node.call(Mono::ZERO, |r, cx| r.promote(cx, 0, true));
     node.call(Mono::ZERO, |r, cx| r.wish(cx, 0, Wish::InvalidatePeer));
     settle(&mut node);
-    // Clearing takes a read and a write for each of 256 pages, and the last one comes last.
+    // Clearing takes a read and a write for each of 256 pages, and reaches the last page last.
     node.call(Mono::ZERO, |r, cx| r.wish(cx, 0, Wish::NewGeneration { clear_bitmap: true }));
     let write = Request::write(node.data_bytes() - 4096, Bufs::from_iter([Buf::zeroed(4096)]), false);
     node.call(Mono::ZERO, |r, cx| r.submit(cx, 0, write));

@@ -1,4 +1,4 @@
-//! Whole bitmaps from one side to the other.
+//! Tests the transfer of whole bitmaps from sender to receiver.
 #![allow(clippy::single_range_in_vec_init, reason = "one run is a bitmap too")]
 
 use std::ops::Range;
@@ -14,13 +14,13 @@ fn dialect(version: u32) -> Dialect {
     Dialect::new(Version::new(version).unwrap(), Features::ALL)
 }
 
-/// The first run that ends after `from`.
+/// Returns the first run that ends after `from`.
 fn after(runs: &[Range<u64>], from: u64) -> Option<Range<u64>> {
     let at = runs.partition_point(|run| run.end <= from);
     runs.get(at).cloned()
 }
 
-/// All packets of a bitmap with these set bits.
+/// Encodes a bitmap whose set bits are `runs` into packets.
 fn packets(mut sender: Sender, runs: &[Range<u64>]) -> Vec<(DataPacket, Vec<u8>)> {
     let mut out = [0xa5; BITMAP_PACKET_MAX];
     let mut packets = Vec::new();
@@ -38,7 +38,7 @@ fn received(bits: u64, packets: &[(DataPacket, Vec<u8>)]) -> Vec<Range<u64>> {
         assert!(!receiver.is_complete());
         for run in receiver.take(packet, payload).unwrap() {
             match runs.last_mut() {
-                // A change from run lengths to words says some bits again.
+                // A switch from run lengths to plain words repeats some bits.
                 Some(last) if last.end >= run.start => last.end = last.end.max(run.end),
                 _ => runs.push(run),
             }
@@ -68,7 +68,7 @@ fn a_stock_nodes_bitmaps_are_made_and_read() {
     assert_eq!(plain, [(DataPacket::Bitmap(512), words), (DataPacket::Bitmap(0), vec![])]);
 }
 
-/// Regions with many short runs, which words say best, beside those with few.
+/// Generates regions with many short runs, which plain words encode best, alongside regions with few runs.
 fn random_runs(random: &mut SeededRandom, bits: u64) -> Vec<Range<u64>> {
     let (mut at, mut runs, mut scale) = (0, Vec::new(), 1);
     while at < bits {
@@ -105,7 +105,7 @@ fn any_bitmap_arrives_as_it_was() {
 
 #[test]
 fn words_and_run_lengths_take_turns() {
-    // Every other bit is cheaper as words; a long run is cheaper as its length.
+    // Alternating bits are smaller as plain words, and a long run is smaller as a run length.
     let alternating = |from: u64| (from..from + 50_000).step_by(2).map(|bit| bit..bit + 1);
     let runs: Vec<_> = alternating(70_001).chain(alternating(1_000_000)).collect();
     let sent = packets(Sender::new(&dialect(101), 2_000_003, true).unwrap(), &runs);

@@ -1,4 +1,4 @@
-//! Packets of a stock pair of nodes, and each packet there and back.
+//! Tests packets recorded from a pair of stock nodes, and round trips of every packet type.
 
 use base::Entropy;
 use base::random::SeededRandom;
@@ -19,7 +19,7 @@ fn bytes(hex: &str) -> Vec<u8> {
     digits.chunks(2).map(|pair| (pair[0] * 16 + pair[1]) as u8).collect()
 }
 
-/// Reads a packet without its payload; checks that it is written as the same.
+/// Decodes a packet without its payload, and checks that it encodes back to the same bytes.
 fn data(dialect: &Dialect, hex: &str) -> (u16, DataPacket, Vec<u8>) {
     let all = bytes(hex);
     let (header, head) = all.split_at(dialect.header_len());
@@ -160,7 +160,7 @@ fn random_sizes(random: &mut SeededRandom, dialect: &Dialect) -> Sizes {
     }
 }
 
-/// One packet of each kind that version and features have.
+/// Returns one packet of each kind, with fields that suit the version and features.
 fn one_of_each(random: &mut SeededRandom, dialect: &Dialect) -> Vec<DataPacket> {
     let max = dialect.request_bytes_max();
     let id = BlockId::from_u64(random.next_u64());
@@ -227,7 +227,7 @@ fn one_of_each(random: &mut SeededRandom, dialect: &Dialect) -> Vec<DataPacket> 
     ]
 }
 
-/// The digest that a packet has.
+/// Returns the length of a packet's digest.
 fn digest_len(packet: &DataPacket, dialect: &Dialect) -> usize {
     match packet {
         DataPacket::CsumRsRequest(_) | DataPacket::OvReply(_) => 16,

@@ -1,4 +1,5 @@
-//! Initiators that reserve, fence each other and count by COMPARE AND WRITE, while nodes crash, are cut off and lose their power.
+//! Simulates initiators that reserve, fence each other and count with COMPARE AND WRITE, while nodes crash, are partitioned and
+//! lose power.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -13,7 +14,7 @@ use crate::cdb::{self, Cmd};
 use crate::cluster::{Mutation, Seen, World, number};
 
 const STEPS: usize = 12_000;
-/// The initiator that is fenced again and again, and its key.
+/// The initiator that is fenced repeatedly. `VICTIM_KEY` is its key.
 const VICTIM: u8 = 2;
 const VICTIM_KEY: u64 = 0xdead;
 
@@ -24,13 +25,13 @@ type Who = (usize, u8);
 enum Kind {
     Register(u64),
     Reserve,
-    /// With the count of the victim's registrations at its begin, unless one was under way.
+    /// Holds the number of the victim's registrations when the command started, unless a registration was in flight.
     Preempt(Option<u64>),
     Keys,
     Read,
     Write,
     Swap(u64),
-    /// RESERVE(6), with the count of resets at its begin, unless one was under way.
+    /// RESERVE(6). Holds the number of resets when the command started, unless a reset was in flight.
     Take(Option<u64>),
     Give,
 }
@@ -38,20 +39,20 @@ enum Kind {
 struct Command {
     who: Who,
     kind: Kind,
-    /// What was known when it began.
+    /// The generation and keys that were known when the command started.
     generation: u32,
     keys: BTreeMap<u64, u64>,
 }
 
-/// What the initiators know.
+/// The initiators' knowledge of the LUN's state.
 #[derive(Default)]
 pub struct Users {
     is_shared: bool,
-    /// They use RESERVE(6) in the place of persistent reservations.
+    /// The initiators use RESERVE(6) instead of persistent reservations.
     is_legacy: bool,
     commands: BTreeMap<u64, Command>,
     serial: u64,
-    /// The least that the generation can be, and the last key of each port that had GOOD.
+    /// A lower bound on the generation. `keys` has the last key that each port registered successfully.
     generation: u32,
     keys: BTreeMap<u64, u64>,
     answered: u32,
@@ -62,7 +63,7 @@ pub struct Users {
     block: u64,
     holder: Option<Who>,
     resets: Vec<Arc<Mutex<Option<Verdict>>>>,
-    /// Commands that had GOOD, by their kind.
+    /// The number of commands that returned GOOD, by kind.
     pub good: BTreeMap<&'static str, u64>,
 }
 
@@ -120,7 +121,7 @@ impl Users {
     }
 
     fn judge(&mut self, world: &mut World) {
-        // Whose node is cut off or cuts its sessions has no reservation any more.
+        // An initiator loses its reservation if its node leaves the group or closes its session.
         self.holder.take_if(|holder| !world.has_session(*holder) || !world.members.contains(&holder.0));
         while let Some(seen) = world.seen.pop_front() {
             match seen {
@@ -244,7 +245,7 @@ impl Users {
     }
 }
 
-/// One world, from its seed.
+/// Runs one seeded simulation.
 pub fn run(seed: u64, mutation: Option<Mutation>) -> Users {
     let nodes = 2 + (seed % 3) as usize;
     let mut world = World::new(seed, nodes, mutation);
@@ -258,7 +259,7 @@ pub fn run(seed: u64, mutation: Option<Mutation>) -> Users {
             users.judge(&mut world);
         }
     }
-    // With all nodes back, each of them can have the unit, and has all that was ever answered.
+    // With all nodes back, each must be able to serve the LUN, with every change that was ever acknowledged.
     for node in 0..nodes {
         world.fence(node);
         world.start(node);
@@ -269,7 +270,7 @@ pub fn run(seed: u64, mutation: Option<Mutation>) -> Users {
         world.open(node, "u", users.is_shared);
         users.settle(&mut world);
         let before = users.good.get("keys").copied();
-        // The first one meets a unit attention.
+        // The first command receives a unit attention.
         for _ in 0..2 {
             users.begin(&mut world, (node, 0), (Kind::Keys, cdb::report(0)));
             users.settle(&mut world);

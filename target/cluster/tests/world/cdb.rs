@@ -1,4 +1,4 @@
-//! Commands with their data.
+//! Builders for SCSI commands and their data.
 
 use crate::cluster::BLOCK;
 
@@ -10,7 +10,7 @@ pub const CLEAR: u8 = 3;
 pub const PREEMPT_AND_ABORT: u8 = 5;
 pub const REGISTER: u8 = 6;
 
-/// PERSISTENT RESERVE OUT, of the type write exclusive, registrants only.
+/// PERSISTENT RESERVE OUT with the type Write Exclusive, Registrants Only.
 pub fn out(action: u8, key: u64, action_key: u64) -> Cmd {
     let data = [&key.to_be_bytes()[..], &action_key.to_be_bytes(), &[0; 8]].concat();
     (vec![0x5f, action, 5, 0, 0, 0, 0, 0, 24, 0], data)

@@ -1,5 +1,5 @@
-//! Nodes with real machines, units and tasks on one disk. The group is a list of who hears what; any set of nodes counts as quorate, so
-//! that nothing here leans on majorities.
+//! Simulates nodes with real state machines, logical units and tasks on one disk. The group is modeled as per-node message
+//! queues. Any set of nodes counts as quorate, so nothing here relies on majorities.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ use world::Dice;
 
 pub const BLOCK: usize = 512;
 
-/// A way in which what stands around the machine lies.
+/// A bug that is injected into the state machine's environment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutation {
     StoredBeforeDurable,
@@ -89,10 +89,10 @@ pub struct Lun {
     pub unit: Arc<LogicalUnit>,
     is_served: Arc<AtomicBool>,
     pub told: Arc<Mutex<Option<Result<(), Refusal>>>>,
-    /// By initiator.
+    /// The sessions, by initiator.
     sessions: BTreeMap<u8, ItNexusLun>,
     tasks: Vec<Running>,
-    /// What follows once no aborted task is left.
+    /// Actions that run once no aborted task remains.
     after: Vec<After>,
 }
 
@@ -110,9 +110,9 @@ pub struct Daemon {
     outbox: VecDeque<Vec<u8>>,
     storing: Option<Kept>,
     enforcing: Option<FenceTable>,
-    /// It is in the group, or thinks so.
+    /// The daemon is in the group, or believes that it is.
     has_joined: bool,
-    /// It was lost, and is not told yet.
+    /// The daemon was evicted, and has not been notified yet.
     is_outside: bool,
     pub lun: Option<Lun>,
 }
@@ -121,13 +121,13 @@ pub struct Daemon {
 pub struct Node {
     pub daemon: Option<Daemon>,
     pub file: Option<Vec<u8>>,
-    /// What its target refuses, as it is stored.
+    /// The target's persisted fence table.
     pub fences: Option<FenceTable>,
-    /// No write of it ends.
+    /// The node's file writes never complete.
     pub is_stuck: bool,
 }
 
-/// What an initiator or the disk sees.
+/// An event that an initiator or the disk observes.
 pub enum Seen {
     Answer {
         id: u64,
@@ -136,9 +136,9 @@ pub enum Seen {
         sense: Vec<u8>,
         data: Vec<u8>,
     },
-    /// The command ends without one.
+    /// The command ended without a reply.
     Gone(u64),
-    /// The command's write replaces a block that began with this number.
+    /// The command's write replaces a block that began with the number `over`.
     Write {
         id: u64,
         over: u64,
@@ -153,9 +153,9 @@ pub struct World {
     pub feared: BTreeSet<usize>,
     pub seen: VecDeque<Seen>,
     disk: Vec<u8>,
-    /// Of files, beside messages.
+    /// How much slower file writes are than messages.
     slowness: u64,
-    /// Counts places, seats, nexuses and commands.
+    /// A counter for message positions, seats, nexus IDs and command IDs.
     count: u64,
     pool: Pool,
 }
@@ -207,7 +207,7 @@ impl World {
         self.daemon(node).events.lock().unwrap().push_back(event);
     }
 
-    /// Whether it has the unit and the right to answer, whatever it believes.
+    /// Whether the node really serves the LUN and holds a valid lease, regardless of what it believes.
     pub fn serves(&self, node: usize) -> bool {
         let Some(Daemon { lun: Some(lun), may_act, .. }) = &self.nodes[node].daemon else { return false };
         lun.is_served.load(Ordering::Relaxed) && may_act.load(Ordering::Relaxed)
@@ -277,7 +277,7 @@ impl World {
         });
     }
 
-    /// The others go on without it. It goes on, too, until its lease ends.
+    /// Removes a node from the group. The node keeps running until its lease expires.
     pub fn lose(&mut self, node: usize) {
         if self.members.remove(&node) {
             self.daemon(node).is_outside = true;
@@ -289,7 +289,7 @@ impl World {
         }
     }
 
-    /// Its lease ends; a member's comes back.
+    /// Expires a node's lease. A member later renews its lease.
     pub fn suspend(&mut self, node: usize) {
         self.nodes[node].daemon.iter().for_each(|daemon| daemon.may_act.store(false, Ordering::Relaxed));
     }
@@ -316,13 +316,13 @@ impl World {
         self.seen.extend(daemon.lun.iter().flat_map(|lun| &lun.tasks).map(|task| Seen::Gone(task.id)));
     }
 
-    /// All at one moment: nobody hears of another one's end.
+    /// Crashes all nodes at once, so that none learns of another's failure.
     pub fn power_cut(&mut self) {
         self.members.clear();
         (0..self.nodes.len()).for_each(|node| self.crash(node));
     }
 
-    /// It leaves by its own wish.
+    /// Makes a node leave the group voluntarily.
     pub fn leave(&mut self, node: usize) {
         if self.members.contains(&node) {
             self.daemon(node).inbox.push_back(News::Ended { why: String::new() });
@@ -364,7 +364,7 @@ impl World {
         }
     }
 
-    /// Starts a command of an initiator, which logs in where it has no session; gives its number.
+    /// Starts a command, and returns its ID. The initiator logs in first if it has no session.
     pub fn command(&mut self, (node, initiator): (usize, u8), cdb: &[u8], out: &[u8]) -> Option<u64> {
         let id = self.next();
         let lun =
@@ -388,7 +388,7 @@ impl World {
         Some(id)
     }
 
-    /// One thing happens on a node; false where there was nothing of that kind.
+    /// Runs one event of the given kind on a node. Returns false if there was none.
     fn turn(&mut self, node: usize, kind: u64) -> bool {
         let (is_member, is_stuck) = (self.members.contains(&node), self.nodes[node].is_stuck);
         let Some(daemon) = &mut self.nodes[node].daemon else { return false };
@@ -437,7 +437,7 @@ impl World {
         true
     }
 
-    /// It joins, hears that it was evicted, or may act again.
+    /// Lets a node join, learn that it was evicted, or renew its lease.
     pub fn join(&mut self, node: usize) -> bool {
         let (is_member, epoch) = (self.members.contains(&node), Epoch(self.count));
         let daemon = self.daemon(node);
@@ -496,7 +496,7 @@ impl World {
         }
     }
 
-    /// Aborted tasks go where the disk has nothing of them.
+    /// Removes the aborted tasks that have no disk operation in flight.
     fn reap(&mut self, node: usize) -> bool {
         let Some(lun) = self.nodes[node].daemon.as_mut().and_then(|daemon| daemon.lun.as_mut()) else {
             return false;
@@ -520,7 +520,7 @@ impl World {
         any
     }
 
-    /// A task takes a step, or the disk does what one has asked for.
+    /// Advances one task, or executes its disk operation.
     fn step(&mut self, node: usize) -> bool {
         let Some(lun) = self.nodes[node].daemon.as_mut().and_then(|daemon| daemon.lun.as_mut()) else {
             return false;
@@ -535,7 +535,7 @@ impl World {
         }
         let at = self.random.pick(&ready);
         let running = &mut lun.tasks[at];
-        // The disk is slow beside the cluster, now and then very slow.
+        // The disk is slower than the cluster, and sometimes much slower.
         if let Some(op) = running.io.take_if(|_| self.random.one_in(if running.id % 4 == 0 { 40 } else { 3 }))
         {
             let mut read = Bufs::new();
@@ -592,7 +592,7 @@ impl World {
         true
     }
 
-    /// Anything happens, or nothing.
+    /// Attempts one random event, which may do nothing.
     pub fn stir(&mut self) {
         let (node, kind) = (self.random.below(self.nodes.len() as u64) as usize, self.random.below(7));
         if kind != 3 || self.random.one_in(self.slowness) {
@@ -600,10 +600,10 @@ impl World {
         }
     }
 
-    /// One thing happens, where there is any.
+    /// Runs one pending event, and returns false if there is none.
     pub fn advance(&mut self) -> bool {
         let (nodes, first) = (self.nodes.len() as u64, self.random.below(1 << 20));
-        // Twice: a task that is parked may have been chosen beside one that is not.
+        // Try everything twice, because a parked task may have been picked instead of a runnable one.
         (first..first + 14 * nodes).any(|n| self.turn((n % nodes) as usize, n / nodes % 7))
     }
 

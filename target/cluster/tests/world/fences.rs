@@ -1,4 +1,4 @@
-//! Nodes of another cluster are fenced at whichever member serves the unit, while members crash and the unit moves.
+//! Fences nodes of another cluster at whichever member serves the LUN, while members crash and the LUN moves.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -31,7 +31,7 @@ fn entry(world: &World, member: usize, node: u32) -> Option<Closed> {
 fn run(seed: u64, mutation: Option<Mutation>) -> usize {
     let members = 2 + (seed % 3) as usize;
     let mut world = World::new(seed, members, mutation);
-    // The latest epoch of each fenced node, and all confirmations.
+    // The latest epoch of each fenced node, and the number of confirmations.
     let confirmed = Arc::new(Mutex::new((BTreeMap::<u32, u64>::new(), 0)));
     for step in 0..8000 {
         let member = world.random.below(members as u64) as usize;

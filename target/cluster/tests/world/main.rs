@@ -1,4 +1,4 @@
-//! The invariants of the crate in seeded worlds, and single situations.
+//! Tests the crate's invariants in seeded simulations, and in individual scenarios.
 #![allow(clippy::unwrap_used)]
 
 mod accidents;
@@ -32,7 +32,7 @@ fn nothing_that_was_answered_is_lost_or_contradicted() {
 
 #[test]
 fn each_lie_is_found() {
-    // The search begins at the seed that showed it last.
+    // The search starts at the seed that last detected the mutation.
     for (mutation, first, words) in [
         (Mutation::StoredBeforeDurable, 15, "an older state is back"),
         (Mutation::FileNamesNobodyElse, 31, "an older state is back"),
@@ -56,7 +56,7 @@ fn whatever_a_member_says_is_taken_or_left() {
         let mut random = SeededRandom::new(seed);
         let mut bytes = Vec::new();
         for _ in 0..40 {
-            // Small numbers: most of what they make is a message.
+            // Use small numbers, so that most inputs decode as messages.
             let length = 1 + random.below(5) as u8;
             bytes.extend([random.below(256) as u8, length]);
             bytes.extend((0..length).map(|at| random.below(if at == 0 { 12 } else { 3 }) as u8));

@@ -1,4 +1,4 @@
-//! One thing at a time.
+//! Tests individual scenarios.
 
 use scsi::Status;
 use scsi::cluster::Verdict;
@@ -11,7 +11,7 @@ const A: usize = 0;
 const B: usize = 1;
 const ATTENTION: u8 = 6;
 
-/// GOOD with data, RESERVATION CONFLICT, sense key and code, or no answer.
+/// A command's result: GOOD with data, RESERVATION CONFLICT, a sense key and code, or no reply.
 #[derive(Debug, PartialEq, Eq)]
 enum Said {
     Good(Vec<u8>),
@@ -49,7 +49,7 @@ impl World {
         said.unwrap_or(Said::Nothing)
     }
 
-    /// After the unit attention of a new session.
+    /// Runs a command, after clearing the unit attention if the session is new.
     fn ask(&mut self, who: (usize, u8), (cdb, out): Cmd) -> Said {
         if !self.has_session(who) {
             self.command(who, &[0; 6], &[]);
@@ -165,7 +165,7 @@ fn what_an_administrator_has_accepted_counts_from_then_on() {
     world.post(A, Event::Accept);
     assert_eq!(world.unknown(A), "");
     world.power_cut();
-    // Both are in the group before either has said what it has.
+    // Both nodes join the group before either has announced its state.
     world.start(A);
     world.start(B);
     world.join(A);

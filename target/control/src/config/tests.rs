@@ -35,7 +35,7 @@ fn read(text: &str) -> Result<TargetsConf, String> {
     load(Path::new("/c"), &Memory::new(&[("/c", text)])).map(|l| l.conf).map_err(|e| e.to_string())
 }
 
-/// What is wrong with the whole file, or with one target of it.
+/// Returns the error for the whole file, or for its first rejected target.
 fn error(text: &str) -> String {
     match read(text) {
         Ok(conf) => conf.refused.values().next().expect(text).to_string(),

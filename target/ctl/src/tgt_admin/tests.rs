@@ -16,7 +16,7 @@ struct State {
     log: Vec<Request>,
 }
 
-/// A daemon without an engine, in a root of its own.
+/// A daemon without an engine, in its own root directory.
 struct Daemon {
     folder: world::Folder,
     state: Arc<Mutex<State>>,
@@ -64,7 +64,7 @@ impl Daemon {
         self.admin_for(line, None)
     }
 
-    /// As systemd runs it for the service whose main process is `main_pid`.
+    /// Runs tgt-admin as systemd would for the service whose main process is `main_pid`.
     fn admin_for(&self, line: &str, main_pid: Option<u32>) -> (i32, String, String) {
         let mut args = vec!["tgt-admin".to_owned()];
         args.extend(line.split_whitespace().map(str::to_owned));
@@ -89,7 +89,7 @@ impl Daemon {
         self.state.lock().unwrap().control.saved()
     }
 
-    /// Changing requests since the last call.
+    /// Returns the modifying requests since the last call.
     fn changes(&self) -> Vec<(Option<Mode>, Option<Op>, String)> {
         let log = std::mem::take(&mut self.state.lock().unwrap().log);
         let asked = |r: &Request| matches!(Op::from_wire(r.op), Some(Op::Show | Op::Plinth));
@@ -242,7 +242,7 @@ fn an_update_touches_only_what_differs() {
         let steps: Vec<_> = d.changes().into_iter().map(|(_, op, payload)| (op.unwrap(), payload)).collect();
         assert_ne!(d.saved(), before);
         d.conf(RICH);
-        // What was added is in use by now.
+        // Reverting needs `--force`, because whatever was added is now in use.
         assert_eq!(d.admin("--update ALL --force").0, 0);
         assert_eq!(d.saved().targets, before.targets);
         d.changes();
@@ -313,7 +313,7 @@ fn what_fails_is_named_and_costs_its_own_target_alone() {
     let d = Daemon::new();
     d.apply(RICH, "-e");
     let before = d.saved();
-    // Known beforehand: a file that is not there, a file that somebody has open, two passwords.
+    // Errors that tgt-admin detects in advance: a missing file, a file that another process has open, and conflicting passwords.
     let open = std::fs::File::open(d.file("c")).unwrap();
     let mut holder = std::process::Command::new("sleep").arg("60").stdin(open).spawn().unwrap();
     let other = "<target iqn.other>\nbacking-store @/a\nallow-in-use yes\n</target>\n";
@@ -322,7 +322,7 @@ fn what_fails_is_named_and_costs_its_own_target_alone() {
         (RICH.replace("backing-store @/b", "backing-store @/b\n backing-store @/a2"), "a2: No such file"),
         (RICH.replace("outgoinguser u2 p2", "outgoinguser u1 p2"), "u1 has another password at"),
         (RICH.to_owned() + "<target iqn.n>\nbacking-store @/c\n</target>\n", "is used by"),
-        // Known to the daemon alone.
+        // An error that only the daemon detects.
         (RICH.replace("backing-store @/a\n", "backing-store /dev/missing\n"), "/dev/missing"),
     ] {
         d.conf(&(text + other));
@@ -338,7 +338,7 @@ fn what_fails_is_named_and_costs_its_own_target_alone() {
     assert!(d.changes().iter().any(|(.., payload)| payload.ends_with("bsopts=allow-in-use")));
     holder.kill().unwrap();
     holder.wait().unwrap();
-    // A wrong line outside of any target may be about all of them.
+    // An invalid line outside any target may affect all targets.
     d.conf(&("zork 1\n".to_owned() + RICH));
     d.changes();
     assert!(d.admin("--update ALL").2.contains("zork is no option here"));
@@ -354,7 +354,7 @@ fn execute_makes_the_good_targets_and_tells_of_the_bad_ones() {
     assert_eq!(code, 22, "{out}{err}");
     assert!(err.contains("nosuch: No such file") && err.contains("iqn.c: nothing was changed"), "{err}");
     assert_eq!(d.names(), ["iqn.a", "iqn.z"]);
-    // systemd ends a daemon with all its targets where this fails.
+    // If this command fails, systemd stops the daemon with all its targets.
     let me = std::process::id();
     assert_eq!(d.admin_for("-e", Some(me)).0, 0);
     assert_eq!(d.admin_for("-e", Some(me + 1)).0, 22);
@@ -380,7 +380,7 @@ fn a_new_target_leaves_the_owner_of_its_number_alone() {
             assert_eq!(d.saved(), saved, "{line}");
         }
     }
-    // Numbers can be exchanged.
+    // Two targets can swap their IDs.
     let numbers = |a, b| {
         format!(
             "<target iqn.a>\ncontroller_tid {a}\n</target>\n<target iqn.b>\ncontroller_tid {b}\n</target>"
@@ -402,7 +402,7 @@ fn what_tgtadm_made_is_not_the_files() {
         ("# nothing", "-e", &["iqn.hand", "iqn.a", "iqn.b"][..]),
         (one, "-e", &["iqn.hand", "iqn.a"]),
         ("# nothing", "--update ALL", &["iqn.hand"]),
-        // Once the file has named it, it is the file's.
+        // Once the file has named a target, the file manages it.
         ("<target iqn.hand>\n</target>", "--update ALL", &["iqn.hand"]),
         (one, "--update ALL", &["iqn.a"]),
     ] {
@@ -410,7 +410,7 @@ fn what_tgtadm_made_is_not_the_files() {
         assert_eq!(d.names(), left, "{text} {line}");
     }
     d.tgtadm(Mode::Target, Op::New, 1, 0, "targetname=iqn.hand");
-    // tgt's word for "no targets at all", in every script that stops a daemon.
+    // This is tgt's idiom for "remove all targets", which every stop script uses.
     d.state.lock().unwrap().control.persists(true, 0);
     let (code, _, err) = d.admin("--update ALL -c /dev/null -f");
     assert!(code == 0 && err.contains("--persist keeps its targets") && d.names().len() == 2, "{err}");
@@ -517,8 +517,8 @@ fn a_dump_makes_the_same_state_again() {
     assert_eq!((code, out.as_str(), err.as_str()), (0, "", ""), "{dump}");
     let (mut want, mut got) = (d.saved(), other.saved());
     for state in [&mut want, &mut got] {
-        // Given or made up, the serials are the same; which one it was the file cannot say. The controller's own follow
-        // the daemon. Order of making is that of names.
+        // Serial numbers must match, but the file cannot record whether they were configured or generated. The controller's
+        // serial numbers depend on the daemon. Targets are created in name order.
         state.targets.sort_by_key(|t| t.tid);
         state.targets.iter_mut().for_each(|t| t.from_file = true);
         for lun in state.targets.iter_mut().flat_map(|t| &mut t.luns) {
@@ -580,7 +580,7 @@ fn states_deletes_and_misuse() {
     assert!(code == 107 && out.ends_with("exited with code: 107.\n"), "{out}");
 }
 
-/// The control plane by a call.
+/// Calls the control plane directly, without a socket.
 struct Direct(Arc<Mutex<State>>, std::path::PathBuf);
 
 impl ControlPlane for Direct {

@@ -1,4 +1,4 @@
-//! An initiator with one connection: it logs in as a life of a cluster node, reads and writes.
+//! A single-connection initiator that logs in as an incarnation of a cluster node, reads and writes.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -13,7 +13,7 @@ use iscsi::serial::Serial;
 
 use super::TARGET;
 
-/// Bytes of a block of the units.
+/// The block size of the LUNs, in bytes.
 pub const BLOCK: u32 = 512;
 
 pub struct Client {
@@ -21,11 +21,11 @@ pub struct Client {
     cmd_sn: u32,
     stat_sn: Serial,
     tag: u32,
-    /// Of the next commands.
+    /// The task attribute of subsequent commands.
     pub attribute: TaskAttribute,
 }
 
-/// Why there is no session: the status, and the text that came with it.
+/// A rejected login: its status, and the text of the response.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Refused(pub LoginStatus, pub String);
 
@@ -44,14 +44,14 @@ impl Client {
         Ok(asked.map(|()| client))
     }
 
-    /// A connection without a login.
+    /// Connects without logging in.
     pub fn connect(at: SocketAddr) -> io::Result<Client> {
         let stream = TcpStream::connect(at)?;
         stream.set_nodelay(true)?;
         Ok(Client { stream, cmd_sn: 1, stat_sn: Serial(0), tag: 0, attribute: TaskAttribute::Simple })
     }
 
-    /// One step of a login, from a stage to another one.
+    /// Performs one login step, from the stage `from` to the stage `to`.
     pub fn log_in(
         &mut self,
         (from, to): (LoginStage, LoginStage),
@@ -81,14 +81,14 @@ impl Client {
         assert_eq!(answer.transit, Some(to));
         self.stat_sn = answer.sn.stat_sn.next();
         if to == LoginStage::FullFeature {
-            // The first command of a session meets the unit attention for power on.
+            // The first command of a session receives the power-on unit attention.
             self.start(&[0; 16], false, 0, &[])?;
             self.ended()?;
         }
         Ok(Ok(()))
     }
 
-    /// Has LUN 1 reset; false where that is not answered within `limit`.
+    /// Resets LUN 1. Returns false if no response arrives within `limit`.
     pub fn reset_unit(&mut self, limit: Duration) -> io::Result<bool> {
         self.tag += 1;
         let request = TmfRequest {
@@ -108,7 +108,7 @@ impl Client {
         self.is_reset(limit)
     }
 
-    /// Goes on waiting for the answer to [`Client::reset_unit`].
+    /// Keeps waiting for the response to [`Client::reset_unit`].
     pub fn is_reset(&mut self, limit: Duration) -> io::Result<bool> {
         self.stream.set_read_timeout(Some(limit))?;
         let answer = self.receive();
@@ -142,7 +142,7 @@ impl Client {
         Ok((Response::parse(&bhs).unwrap(), data))
     }
 
-    /// Sends a command for LUN 1, with `data` of the `expected` bytes.
+    /// Sends a command to LUN 1 that transfers `expected` bytes, with `data` as immediate data.
     fn start(&mut self, cdb: &[u8; 16], read: bool, expected: u32, data: &[u8]) -> io::Result<()> {
         self.tag += 1;
         let command = ScsiCommand {
@@ -167,12 +167,12 @@ impl Client {
         self.send(&bhs, data)
     }
 
-    /// Begins a write of `expected` bytes and sends only `data` of them.
+    /// Starts a write of `expected` bytes, but sends only `data`.
     pub fn write(&mut self, block: u32, expected: u32, data: &[u8]) -> io::Result<()> {
         self.start(&transfer(0x2a, block, expected / BLOCK), false, expected, data)
     }
 
-    /// Has LUN 1 copy its first `blocks` blocks to the beginning of the unit whose SCSI ID is `to`, with EXTENDED COPY.
+    /// Uses EXTENDED COPY to copy the first `blocks` blocks of LUN 1 to the start of the LUN whose SCSI ID is `to`.
     pub fn copy(&mut self, to: &str, blocks: u16) -> io::Result<()> {
         let designator = format!("{:8}{to}", "IET");
         let mut list = vec![0, 0x18, 0, 32, 0, 0, 0, 0, 0, 0, 0, 28, 0, 0, 0, 0];
@@ -189,7 +189,7 @@ impl Client {
         self.start(&cdb, false, list.len() as u32, &list)
     }
 
-    /// Has LUN 1 overwritten in the background: SANITIZE with IMMED.
+    /// Overwrites LUN 1 in the background, using SANITIZE with IMMED.
     pub fn sanitize(&mut self) -> io::Result<u8> {
         let mut cdb = [0; 16];
         (cdb[0], cdb[1], cdb[8]) = (0x48, 0x81, 5);
@@ -197,7 +197,8 @@ impl Client {
         self.ended()
     }
 
-    /// A command for LUN 1 with all of its data, after any unit attention: the sense key and code, or none where it is GOOD.
+    /// Sends a command with all of its data to LUN 1, and retries after unit attentions. Returns the sense key and code, or
+    /// `None` for GOOD.
     pub fn refusal(&mut self, begin: &[u8], data: &[u8]) -> io::Result<Option<(u8, u8)>> {
         let mut cdb = [0; 16];
         cdb[..begin.len()].copy_from_slice(begin);
@@ -205,7 +206,7 @@ impl Client {
             self.start(&cdb, false, data.len() as u32, data)?;
             let (Response::Scsi(end), sense) = self.receive()? else { panic!("no status") };
             self.stat_sn = end.sn.stat_sn.next();
-            // Two bytes of length, and the fixed format.
+            // The sense data has a two-byte length, followed by the fixed format.
             match (end.status != 0).then(|| (sense[4] & 0x0f, sense[14])) {
                 Some((6, _)) => {}
                 other => return Ok(other),
@@ -218,7 +219,7 @@ impl Client {
         self.start(&[0; 16], false, 0, &[])
     }
 
-    /// Waits for the end of some command: its status.
+    /// Waits for any command to complete, and returns its status.
     pub fn ended(&mut self) -> io::Result<u8> {
         loop {
             let (response, _) = self.receive()?;
@@ -233,24 +234,24 @@ impl Client {
                         return Ok(status);
                     }
                 }
-                // Data that is asked for does not come.
+                // Ignore the R2T, so that the data never arrives.
                 Response::R2t(_) => {}
                 other => panic!("{other:?}"),
             }
         }
     }
 
-    /// Begins a read.
+    /// Starts a read.
     pub fn ask_for(&mut self, block: u32, blocks: u32) -> io::Result<()> {
         self.start(&transfer(0x28, block, blocks), true, blocks * BLOCK, &[])
     }
 
-    /// Waits until the first byte of an answer is here.
+    /// Waits until the first byte of a response has arrived.
     pub fn wait_for_input(&self) -> io::Result<()> {
         self.stream.peek(&mut [0]).map(drop)
     }
 
-    /// The data of the next read that ends, which is GOOD.
+    /// Returns the data of the next read that completes, and asserts that its status is GOOD.
     pub fn data(&mut self) -> io::Result<Vec<u8>> {
         let mut all = Vec::new();
         loop {
@@ -265,7 +266,7 @@ impl Client {
         }
     }
 
-    /// Reads a block; its status.
+    /// Reads a block, and returns the status.
     pub fn read(&mut self, block: u32) -> io::Result<u8> {
         self.start(&transfer(0x28, block, 1), true, BLOCK, &[])?;
         self.ended()

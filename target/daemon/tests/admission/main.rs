@@ -1,4 +1,4 @@
-//! Fencing by the real daemon, over loopback.
+//! Tests fencing in the real daemon, over loopback.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, clippy::unwrap_used)]
 
 mod client;
@@ -32,7 +32,7 @@ use client::{BLOCK, Client, Refused};
 
 const TARGET: &str = "iqn.2001-04.com.example:disk";
 const WEB1: &str = "iqn.2004-10.com.example:web1";
-/// Long enough for any machine.
+/// A timeout that is long enough for any host.
 const LIMIT: Duration = Duration::from_secs(60);
 const MIB: u64 = 1 << 20;
 
@@ -46,7 +46,7 @@ impl Rig {
         Rig::try_start(dir, registry).unwrap()
     }
 
-    /// A daemon that keeps what is configured.
+    /// Starts a daemon that persists its configuration.
     fn try_start(dir: &Path, registry: &Arc<Registry>) -> anyhow::Result<Rig> {
         Rig::in_cluster(dir, registry, Arc::default())
     }
@@ -72,12 +72,12 @@ impl Rig {
         Ok(Rig { daemon: Daemon::start(options, Ending::default().teller())?, at })
     }
 
-    /// Makes the target with LUN 1 on `path`.
+    /// Creates the default target with LUN 1 on `path`.
     fn configure(&self, path: &str) {
         self.target(1, TARGET, path);
     }
 
-    /// Makes another one, with LUN 1 on `path`.
+    /// Creates the given target with LUN 1 on `path`.
     fn target(&self, tid: i32, name: &str, path: &str) {
         self.ask(tid, (Mode::Target, Op::New), 0, &format!("targetname={name}"));
         self.ask(tid, (Mode::Device, Op::New), 1, &format!("path={path}"));
@@ -103,9 +103,9 @@ fn fenced() -> Refused {
     Refused(LoginStatus::AuthorizationFailure, "X-dev.plinth.life=Fenced\0".into())
 }
 
-/// Writes as long as it can, 32 commands at a time, each with another number.
+/// Writes until the connection fails, with 32 commands in flight. Each write contains a different number.
 fn write_without_pause(mut client: Client, written: &AtomicU64) {
-    // One whose data never come.
+    // Start with a write whose remaining data never arrives.
     if client.write(0, 64 * BLOCK, &[0xee; 4096]).is_err() {
         return;
     }
@@ -124,13 +124,13 @@ fn nothing_of_a_fenced_life_reaches_the_file_after_the_answer() {
     let disk = dir.path().join("disk");
     std::fs::File::create(&disk).unwrap().set_len(MIB).unwrap();
     let rig = Rig::start(dir.path(), &Arc::default());
-    // What is left of a daemon in its process keeps the file open: the second one of this test is to have it all the same.
+    // A stopped daemon's remains in this process keep the file open, and the test's second daemon must still be able to use it.
     rig.configure(&format!("{},bsopts=allow-in-use", disk.display()));
     let admission = rig.daemon.admission();
     let written = [AtomicU64::new(0), AtomicU64::new(0)];
     std::thread::scope(|s| {
         for (life, written) in ["4/12/17", "4/12/0"].into_iter().zip(&written) {
-            // Each a session of its own: by its initiator's name.
+            // Different initiator names give each client its own session.
             let name = format!("{WEB1}.{}", life.replace('/', "."));
             let client = Client::login(rig.at, &name, Some(&node(life))).unwrap().unwrap();
             s.spawn(move || write_without_pause(client, written));
@@ -139,7 +139,7 @@ fn nothing_of_a_fenced_life_reaches_the_file_after_the_answer() {
         while written.iter().any(|w| w.load(Ordering::Acquire) < 500) {
             std::thread::yield_now();
         }
-        // Several nodes of the cluster may ask at a time, also about different lives.
+        // Several cluster nodes may request fences concurrently, also for different incarnations.
         for last in ["4/12/17", "4/11/9", "7/1/1"] {
             let admission = admission.clone();
             s.spawn(move || admission.close(&node(last), &[], LIMIT).unwrap());
@@ -163,7 +163,8 @@ fn nothing_of_a_fenced_life_reaches_the_file_after_the_answer() {
     let after = std::fs::read(&disk).unwrap();
     rig.daemon.stop();
     assert!(admission.close(&node("6/1/1"), &[], LIMIT).unwrap_err().contains("has ended"));
-    // The management thread of a daemon ends with its process: the next one has another root with the same files.
+    // A daemon's management thread runs until the process exits, so the next daemon gets another root directory with the same
+    // files.
     let again = tempfile::tempdir().unwrap();
     let kept = |root: &Path| root.join("var/lib/plinth");
     std::fs::create_dir_all(kept(again.path())).unwrap();
@@ -206,7 +207,8 @@ fn a_foreign_initiator_is_out_until_its_node_is_back() {
     rig.daemon.stop();
 }
 
-/// A disk that does what it can whenever somebody asks it for something: what a fault had stalled ends so on its own thread.
+/// A disk that makes progress whenever it receives a request. A request that a fault had stalled thus completes on its own
+/// thread.
 #[derive(Debug)]
 struct Sticky(FaultDevice);
 
@@ -251,7 +253,7 @@ fn a_medium_that_hangs_is_named_and_never_confirmed() {
     client.write(0, 4096, &[7; 4096]).unwrap();
     wait_for("a stalled request", || !disk.held().is_empty());
     for _ in 0..2 {
-        // Every attempt must fail, but the error names the unit only if the reactor has replied within the timeout.
+        // Every attempt must fail, but the error names the LUN only if the reactor has replied within the timeout.
         let close = || admission.close(&node("4/12/17"), &[], Duration::from_millis(50)).unwrap_err();
         let e = wait_for_state("the error names the unit", close, |e| e.contains(&format!("{TARGET} lun 1")));
         assert!(e.contains("node 4 of mycluster"), "{e}");
@@ -259,7 +261,7 @@ fn a_medium_that_hangs_is_named_and_never_confirmed() {
     assert_eq!(rig.login("4/12/17").err(), Some(fenced()), "it is refused all the same");
     admission.close(&node("5/1/1"), &[], LIMIT).unwrap();
     disk.clear(stall);
-    // The disk ends a request on the thread that it came from: with several sessions each thread asks it for something.
+    // The disk completes a request on the thread that submitted it. Several sessions make every thread submit something.
     let others = (6..10).map(|n| {
         let name = format!("{WEB1}.{n}");
         let mut client = Client::login(rig.at, &name, Some(&node(&format!("{n}/1/1")))).unwrap().unwrap();

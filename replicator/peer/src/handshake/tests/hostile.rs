@@ -1,4 +1,4 @@
-//! A peer that connects, speaks and hangs up as it likes.
+//! Tests a peer that connects, sends and disconnects arbitrarily.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,8 @@ use world::{Dice, each_seed};
 use super::super::{Action, Conn, Handshake, Outcome};
 use super::{config, with_secret};
 
-/// Something that a peer might say, true or not; in its own version or in any.
+/// Returns a random handshake packet, which may be invalid in context. It uses this node's protocol version if `own` is set, and
+/// otherwise any version.
 fn words(random: &mut SeededRandom, own: bool, settings: ProtocolSettings) -> Vec<u8> {
     let version = if own { Version::MAX } else { Version::new(86 + random.below(16) as u32).unwrap() };
     let dialect = Dialect::new(version, Features::ALL);

@@ -1,4 +1,4 @@
-//! Against what a stock node said, and two of them over networks that fail.
+//! Tests the handshake against recordings of a stock node, and between two nodes over a failing network.
 
 mod hostile;
 mod model;

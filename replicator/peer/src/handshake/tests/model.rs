@@ -1,5 +1,6 @@
-//! A stock node on its way to two connections, as it behaves: one thing at a time. It waits for its own connection, then for one of the
-//! peer's, then for that one's first packet, and only in between it sees which of its connections ended.
+//! A model of how a stock DRBD node establishes its two connections, one blocking step at a time. It waits for its outgoing
+//! connection, then for an incoming one, then for that connection's first packet. It notices closed connections only between
+//! these steps.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -15,14 +16,14 @@ use super::super::{Action, Config, Conn, Handshake, Next, Outcome, Stage, about}
 #[derive(Debug)]
 enum Phase {
     Connecting,
-    /// Both are there. Whether it connects again if they do not stay, or accepts first.
+    /// Both connections exist. The flag says whether the node connects again or accepts first if they do not last.
     Checking(Mono, bool),
     Accepting(Mono),
     FirstPacket(Conn, Mono, Vec<u8>),
     Talking(Box<Handshake>),
 }
 
-/// See the module.
+/// The modeled stock node.
 #[derive(Debug)]
 pub(super) struct Stock {
     config: Config,
@@ -165,7 +166,7 @@ impl Stock {
         Phase::FirstPacket(conn, now + self.config.ping_timeout * 4, Vec::new())
     }
 
-    /// Both have to stay for a ping-timeout; with one of them missing it goes on at once.
+    /// Both connections must last for one ping-timeout. If one is missing, the node continues immediately.
     fn check(&mut self, now: Mono, entropy: &mut dyn Entropy, connect: bool) {
         if self.data.is_some() && self.meta.is_some() {
             self.phase = Phase::Checking(now + self.config.ping_timeout, connect);

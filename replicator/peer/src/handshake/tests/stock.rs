@@ -1,5 +1,5 @@
-//! This side in the place of one of two stock nodes: what the other one sent in a recorded conversation comes in, and what goes out
-//! is what the replaced one sent.
+//! Replays recorded handshakes between two stock nodes, with Plinth in the place of one. Plinth receives what the other node
+//! sent, and must send what the replaced node sent.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ fn features() -> Vec<u8> {
     features
 }
 
-/// Gives the challenge that the replaced node sent.
+/// An entropy source that yields the challenge that the replaced node sent.
 struct Recorded(Vec<u8>);
 
 impl Entropy for Recorded {
@@ -97,7 +97,7 @@ impl Node {
         self.act();
     }
 
-    /// Gives as many bytes as are wanted; how many are left in the socket.
+    /// Feeds as many bytes as the handshake accepts, and returns how many remain in the socket.
     fn receive(&mut self, conn: u64, mut bytes: &[u8]) -> usize {
         while let n @ 1.. = self.machine.room(Conn(conn)).min(bytes.len()) {
             self.machine.handle_received(self.now, &mut self.entropy, Conn(conn), &bytes[..n]);
@@ -113,12 +113,12 @@ impl Node {
         self.act();
     }
 
-    /// What went out on a connection since the last look.
+    /// Returns what was sent on a connection since the last call.
     fn sent(&mut self, conn: u64) -> Vec<u8> {
         self.sent.remove(&Conn(conn)).unwrap_or_default()
     }
 
-    /// Its FEATURES are those of a stock node, but for what a Plinth says of itself in the last 16 bytes.
+    /// Asserts that the FEATURES packet matches a stock node's, except for Plinth's own information in the last 16 bytes.
     fn sent_features(&mut self, conn: u64) {
         let sent = self.sent(conn);
         assert_eq!((sent.len(), &sent[..64]), (80, &features()[..64]));
@@ -137,7 +137,7 @@ impl Node {
     }
 }
 
-/// In alice's place: bob makes the data connection, she makes the meta connection.
+/// Plays alice. Bob makes the data connection, and alice makes the meta connection.
 fn alice_meets_bob(config: Config, challenge: &str) -> Node {
     let mut alice = Node::new(config, challenge);
     alice.machine.handle_connect_failed(alice.now, &mut alice.entropy);
@@ -157,7 +157,7 @@ fn handshake() {
     let mut alice = alice_meets_bob(config(), "");
     assert_eq!(alice.receive(1, &features()), 0);
     assert_eq!(alice.sent(1), bytes(PROTOCOL_C));
-    // SYNC_PARAM89 follows at once: it stays in the socket.
+    // SYNC_PARAM89 follows immediately, and must stay in the socket.
     let follows = bytes(&format!("{PROTOCOL_C} 8620ec20 0000 0023 00000094 00000000 0000a000"));
     assert_eq!(alice.receive(1, &follows), 20);
     let connected = alice.is_connected();
@@ -171,7 +171,7 @@ fn handshake_crossed() {
     let mut alice = Node::new(config(), "");
     alice.connected(1);
     assert_eq!(alice.sent(1), bytes(DATA));
-    // Bob's first packet crosses hers: each gives up its own connection, and both are gone.
+    // The first packets cross. Each node closes its own connection, so both connections are lost.
     alice.accepted(2, DATA);
     assert_eq!(alice.closed, [Conn(1)]);
     alice.closed(2);
@@ -207,7 +207,7 @@ fn handshake_secret() {
 fn refused_secret() {
     let own = "7a46b183f783ed5bf5693f6f98e257dd74b1d1c59480b3687347c7030864b012 \
         e1cd944d9d2e19ae694b85d728e574ff5c8d2d6eb91ab7e1c867f247a66e8c37";
-    // In alice's place again: this time she makes the data connection.
+    // This time, alice makes the data connection.
     let mut alice = Node::new(with_secret("plinth-test-1"), own);
     alice.connected(1);
     assert_eq!(alice.sent(1), bytes(DATA));
@@ -285,7 +285,7 @@ fn strangers_are_sent_away() {
     let mut alice = Node::new(config(), "");
     alice.accepted(7, "474554202f204854");
     assert_eq!(alice.closed, [Conn(7)]);
-    // One that says nothing goes after a while, and many of them have no room.
+    // Silent connections are closed after a timeout, and their number is limited.
     for conn in 10..30 {
         alice.machine.handle_accepted(alice.now, Conn(conn));
     }

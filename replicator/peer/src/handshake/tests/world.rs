@@ -1,5 +1,5 @@
-//! Two nodes over a network that is slow, loses connections and lets no one through for a time. In the end both have the same two
-//! connections, or both stand alone.
+//! Simulates two nodes on a network that is slow, drops connections and is temporarily unreachable. In the end, both must have
+//! the same two connections, or both must be in StandAlone.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -17,21 +17,21 @@ use super::{config, with_secret};
 
 #[derive(Clone, Copy)]
 enum Event {
-    /// A node begins anew.
+    /// A node starts a new handshake.
     Start(usize),
-    /// A connection of `from` reaches the other node, if that one listens.
+    /// A connection from `from` reaches the other node, if that node is listening.
     Arrives { from: usize, try_of: u64 },
-    /// `from` hears how its try went.
+    /// `from` learns the result of its connection attempt.
     Answered { from: usize, try_of: u64, link: Option<LinkId> },
     /// All links break.
     Cut,
-    /// From here on connections are made (or not).
+    /// From now on, connection attempts succeed or fail.
     Reachable(bool),
-    /// Connected nodes ask each other for a sign of life, and begin anew without one.
+    /// Connected nodes ping each other, and restart the handshake if there is no reply.
     Ping,
 }
 
-/// This side's machine, or a stock node's.
+/// Plinth's state machine, or the model of a stock node.
 #[derive(Debug)]
 enum Machine {
     Ours(Box<Handshake>),
@@ -81,10 +81,10 @@ enum State {
 struct Node {
     config: Config,
     state: State,
-    /// Counts its tries: answers to an earlier one are for nobody.
+    /// Counts the node's attempts, so that results of an earlier attempt are ignored.
     tries: u64,
     links: BTreeMap<LinkId, (Side, VecDeque<u8>, bool)>,
-    /// Links that broke before the node knew that it has them.
+    /// Links that broke before the node learned that they were established.
     stillborn: BTreeSet<LinkId>,
 }
 
@@ -93,7 +93,7 @@ struct World {
     net: Streams,
     random: SeededRandom,
     nodes: [Node; 2],
-    /// Who made each link.
+    /// The node that initiated each link.
     callers: BTreeMap<LinkId, usize>,
     reachable: bool,
     latency: Duration,
@@ -140,7 +140,7 @@ impl World {
         world
     }
 
-    /// Cuts and closed roads of the first half minute.
+    /// Schedules link cuts and network outages during the first 30 s.
     fn accidents(&mut self) {
         for _ in 0..self.random.below(4) {
             let at = self.random.time(Duration::ZERO, Duration::from_secs(30));
@@ -177,7 +177,7 @@ impl World {
             Event::Start(node) => {
                 self.nodes[node].tries += 1;
                 let config = self.nodes[node].config.clone();
-                // A stock node says nothing of Plinth.
+                // A stock node's offer has no Plinth extension.
                 let machine = match config.offer.plinth {
                     Some(_) => Machine::Ours(Box::new(Handshake::new(now, config))),
                     None => Machine::Stock(Box::new(Stock::new(config))),
@@ -234,7 +234,7 @@ impl World {
         }
     }
 
-    /// A connected node notices that it is not: its device machine would begin anew.
+    /// A connected node notices that its connection is lost, and restarts the handshake as its replication state machine would.
     fn lost(&mut self, node: usize) {
         if let State::Connected(connected) = &self.nodes[node].state {
             let open = [connected.data, connected.meta].map(|conn| LinkId(conn.0));
@@ -267,13 +267,13 @@ impl World {
         }
     }
 
-    /// Which node has that end of a link.
+    /// Returns the node at the given end of a link.
     fn owner(&self, link: LinkId, side: Side) -> usize {
         let caller = self.callers[&link];
         if side == Side::Caller { caller } else { 1 - caller }
     }
 
-    /// Gives a machine what it has room for, and does what it says.
+    /// Feeds a node's state machine the input that it accepts, and runs its actions.
     fn act(&mut self, node: usize) {
         let now = self.time.now();
         loop {
@@ -315,7 +315,8 @@ impl World {
         }
     }
 
-    /// Bytes as far as they are wanted; an end after them, or at once where none are.
+    /// Delivers as many bytes as the state machine accepts. A close follows those bytes, or is delivered immediately if none are
+    /// accepted.
     fn feed(&mut self, node: usize) {
         let now = self.time.now();
         let links: Vec<LinkId> = self.nodes[node].links.keys().copied().collect();
@@ -328,7 +329,7 @@ impl World {
                         let piece: Vec<u8> = bytes.drain(..n).collect();
                         machine.handle_received(now, &mut self.random, conn(link), &piece);
                     }
-                    // A stock node sees an end only after the bytes before it, wanted or not.
+                    // A stock node sees a close only after it has read all earlier bytes, whether it wants them or not.
                     if *ended && (bytes.is_empty() || matches!(machine, Machine::Ours(_))) {
                         links.remove(&link);
                         machine.handle_closed(now, &mut self.random, conn(link));
@@ -340,7 +341,7 @@ impl World {
         }
     }
 
-    /// Both have the same two connections and mean the same by them.
+    /// Asserts that both nodes have the same two connections in the same roles.
     fn check_connected(&self) {
         let [State::Connected(one), State::Connected(two)] = self.nodes.each_ref().map(|node| &node.state)
         else {

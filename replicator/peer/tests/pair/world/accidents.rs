@@ -1,4 +1,4 @@
-//! Nodes that lose their power, alone or both at once, and come back.
+//! Power failures and restarts of one node, or of both at once.
 
 use base::Entropy;
 use replicator_wire::{ConnectionState as Conn, DiskState, Role};
@@ -9,7 +9,7 @@ use crate::check::Check;
 use crate::machine::Machine;
 
 impl World {
-    /// A node loses its power, where the other one has everything.
+    /// Cuts the power of one node, once both nodes are in sync.
     pub(super) fn accident(&mut self) {
         if !self.is_whole() {
             self.time.after(us(2000), Event::Crash);
@@ -18,7 +18,7 @@ impl World {
         let node = self.random.below(2) as usize;
         self.crash(node);
         if self.is_primary[node] && self.plan.primaries == 1 && self.random.one_in(2) {
-            // Its users go to the other node.
+            // The users fail over to the other node.
             self.is_primary = [node == 1, node == 0];
             self.time.after(us(5000), Event::Promote(1 - node));
         }
@@ -33,9 +33,9 @@ impl World {
         self.nodes[node].crash();
         self.nodes[node].disk.clear_all();
         self.asked.retain(|_, (of, _)| *of != node);
-        // Who had its claim does not speak for it any more.
+        // A crashed node loses its claim to continue alone.
         self.claim.take_if(|claim| *claim == node);
-        // A primary that lost its power has its last writes in no order, and so has a copy of its disk.
+        // A crashed primary's last writes reach its disk in any order, and a copy of that disk inherits this.
         let is_ordered = self.plan.primaries == 1 && self.plan.blackouts == 0;
         if is_ordered && (state.role, state.disk) == (Role::Secondary, DiskState::UpToDate) {
             self.check_order(node);
@@ -44,7 +44,7 @@ impl World {
         self.time.after(after, Event::Start(node));
     }
 
-    /// Both lose their power at once.
+    /// Cuts the power of both nodes at once.
     pub(super) fn black_out(&mut self) {
         let is_target = [0, 1].map(|node| self.state(node).connection == Conn::SyncTarget);
         if self.patience > 0 && is_target == [false; 2] {
@@ -72,7 +72,7 @@ impl World {
         self.nodes[node] = Machine::start(disk, self.config, seed, now);
         self.nodes[node].lies = self.lies;
         if self.is_dark && self.was_target[node] && self.is_off[1 - node] {
-            // Somebody who does not know better wants to go on with it.
+            // Try to promote the interrupted resync target, as a careless administrator might.
             self.nodes[node].call(now, |r, cx| r.promote(cx, 0, false));
             let state = self.state(node);
             Check::Whole.demand(state.role == Role::Secondary, || format!("{:?}: {state:?}", self.plan));
@@ -91,7 +91,7 @@ impl World {
         if state.role == Role::Primary {
             return;
         }
-        // Alone, only who knows that the other one is gone. While its data are being copied, a node has the other one's.
+        // A disconnected node is promoted only if its peer is known to be off. A resync target can use its peer's data.
         let other_off = self.is_off[1 - node] && !self.is_up[node];
         let meets = state.connection == Conn::Connected
             || state.connection == Conn::SyncTarget && state.peer_disk == DiskState::UpToDate;

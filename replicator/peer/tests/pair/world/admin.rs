@@ -1,4 +1,4 @@
-//! An admin of both nodes, who does things while the device is in use.
+//! Administrator actions on both nodes while the device is in use.
 
 use base::Entropy;
 use plinth_replicator_peer::Wish;
@@ -8,7 +8,7 @@ use world::Dice;
 use super::{BLOCK, Event, Plan, World, blocks, place, say, us};
 use crate::check::Check;
 
-/// An admin says that both disks have the same as soon as one node knows the other one.
+/// Declares both disks equal as soon as one node has connected.
 pub fn equal_at_once(plan: Plan) {
     let mut world = World::new(plan);
     world.run_until("they have met", |world| world.state(0).connection == Conn::Connected);
@@ -25,7 +25,7 @@ impl World {
         self.nodes[node].call(now, |r, cx| r.wish(cx, 0, wish));
     }
 
-    /// Blocks that changed on one disk alone are found, all of them and no others, and the other side's data mend them.
+    /// Corrupts blocks on one disk. A verify must find exactly those blocks, and the other node's data must repair them.
     pub(super) fn plant(&mut self) {
         let mut found: Vec<u64> = (0..5).map(|_| self.random.below(blocks().end)).collect();
         found.sort_unstable();
@@ -43,7 +43,7 @@ impl World {
         Check::Verified
             .demand(is_found, || format!("{:?}: {found:?}: {:?}, {bits:?}", self.plan, self.found));
         if self.plan.drbd {
-            // The next connection copies them, from the primary.
+            // The next connection resyncs the blocks from the primary.
             self.hang_up();
             self.settle("another connection");
             return self.check();
@@ -54,7 +54,7 @@ impl World {
         self.check();
     }
 
-    /// An admin does something while the device is in use.
+    /// Performs a random administrator action while the device is in use.
     pub(super) fn wish_something(&mut self) {
         let node = self.random.below(2) as usize;
         if self.is_off[node] {
@@ -82,7 +82,7 @@ impl World {
             Wish::InvalidatePeer => Some(1 - node),
             _ => None,
         };
-        // A primary that copies all data has none of its own when it loses the other node.
+        // A primary that is the target of a full resync has no usable data if it loses its peer.
         if self.plan.cuts > 0 && loser.is_some_and(|loser| self.is_primary[loser]) {
             return;
         }
@@ -96,21 +96,21 @@ impl World {
         self.time.after(after, Event::GoOn(node, goes_on));
     }
 
-    /// What was stopped goes on.
+    /// Resumes a paused resync or suspended I/O.
     pub(super) fn go_on(&mut self, node: usize, wish: Wish) {
         if self.is_off[node] {
             return;
         }
         let fencing = self.nodes[node].resource.state(0).is_some_and(|s| s.suspended_fencing);
         if fencing && wish == Wish::SuspendIo(false) {
-            // That would say that the peer is harmless, and nobody knows.
+            // Resuming now would declare the peer fenced, which is not known yet.
             self.time.after(us(5000), Event::GoOn(node, wish));
         } else {
             self.wish(node, wish);
         }
     }
 
-    /// Both disks are compared, as soon as they can be.
+    /// Starts a verify as soon as both disks are in sync.
     pub(super) fn verify_sometime(&mut self) {
         if !self.is_whole() || self.is_dark {
             self.time.after(us(1000), Event::Verify);

@@ -1,4 +1,4 @@
-//! What is looked at from outside, where no user can see it.
+//! Checks that inspect the disks directly, for state that users cannot see.
 
 use replicator_wire::DiskState;
 use world::Register;
@@ -7,12 +7,12 @@ use super::{BLOCK, EXTENT, EXTENTS, Plan, REST, World, blocks, place, say};
 use crate::check::Check;
 
 impl World {
-    /// What both disks have of each block.
+    /// Returns the contents of each block on both disks.
     fn contents(&self) -> impl Iterator<Item = (u64, [u64; 2])> {
         blocks().map(|block| (block, self.nodes.each_ref().map(|node| node.shows(place(block)))))
     }
 
-    /// Both nodes say that they have the same, and have it; and it is what users know of.
+    /// Checks that both nodes report being in sync, that their disks are identical, and that the data matches the users' history.
     pub(super) fn check(&mut self) {
         let plan = self.plan;
         for node in &mut self.nodes {
@@ -37,7 +37,7 @@ impl World {
         }
     }
 
-    /// A replica lost its power: with whatever it has, the primary's disk would have made sense at one time.
+    /// Checks that a crashed replica's disk holds a state that the primary's disk could have had at some time.
     pub(super) fn check_order(&self, node: usize) {
         let mut newest = (0, 0);
         let mut oldest = (u64::MAX, 0);
@@ -55,7 +55,7 @@ impl World {
         });
     }
 
-    /// Both lost their power: each block that differs has its bit on one of both disks.
+    /// After both nodes lose power, checks that each differing block is marked on at least one disk.
     pub(super) fn check_marked(&mut self) {
         let marks = self.nodes.each_ref().map(|node| replicator_kit::marks(&node.disk));
         for (block, [a, b]) in self.contents() {
@@ -66,7 +66,7 @@ impl World {
         }
     }
 
-    /// Both are together again: whatever was flushed is there, and from here on it is what is there.
+    /// Once both nodes are back in sync, checks that flushed data survived, and adopts the disk contents as the new baseline.
     pub(super) fn see_light(&mut self) {
         say!(self, "both are back with the same data");
         self.is_dark = false;

@@ -1,4 +1,4 @@
-//! Disks that err, are taken away, and come back, perhaps larger.
+//! Disks that fail, are detached, and return, possibly larger.
 
 use base::Entropy;
 use std::time::Duration;
@@ -9,21 +9,21 @@ use world::disk::{Effect, Fault, InFlight, On};
 
 use super::{EXTENT, EXTENTS, Event, REST, World, say, us};
 
-/// What a disk that grows has more.
+/// The number of bytes by which a disk grows.
 const MORE: u64 = 2 << 20;
 
 impl World {
-    /// A disk errs, while the other one has everything.
+    /// Injects errors into one disk, once both disks are in sync.
     pub(super) fn err(&mut self) {
         if !self.is_whole() || self.is_dark {
             self.time.after(us(1000), Event::Err);
             return;
         }
-        // Never both: what neither disk had for good would be lost with the second one.
+        // Never fail both disks, because data that is durable on neither would be lost with the second one.
         let any = self.random.below(2) as usize;
         let node = *self.errs.get_or_insert(any);
         let on = self.random.pick(&[On::Reads, On::Writes, On::Flushes, On::All]);
-        // Data, metadata, or all of it.
+        // Fail the data, the metadata, or both.
         let data = EXTENTS * EXTENT;
         let range = [0..data, data..u64::MAX, 0..u64::MAX][self.random.below(3) as usize].clone();
         say!(self, "{node}'s disk errs: {on:?} of {range:?}");
@@ -31,13 +31,13 @@ impl World {
         self.nodes[node].disk.inject(fault);
     }
 
-    /// A node gave its disk back. It gets it again.
+    /// Handles a detached disk, and schedules its reattachment.
     pub(super) fn take_disk(&mut self, node: usize) {
         let disk = &self.nodes[node].disk;
         disk.clear_all();
         self.errs.take_if(|errs| *errs == node);
         if std::mem::take(&mut self.has_failed[node]) {
-            // Nobody uses it as it is: what was only in its cache is gone.
+            // A failed disk is not reused as it is: it loses its cached writes.
             disk.crash(InFlight::Die);
         }
         if std::mem::take(&mut self.grows[node]) {
@@ -48,7 +48,7 @@ impl World {
         self.time.after(after, Event::Attach(node, self.lives[node]));
     }
 
-    /// A node gives its disk up for as long as that takes to grow; the other one follows.
+    /// Detaches a node's disk so that it can grow. The other node's disk follows.
     pub(super) fn grow(&mut self, node: usize) {
         let now = self.time.now();
         if self.nodes[node].disk_bytes() > EXTENTS * EXTENT + REST {

@@ -1,4 +1,4 @@
-//! The world: time, and whose turn it is. What users, admins, the network and accidents do has modules of its own.
+//! The simulation's clock and event loop. Users, administrators, the network and faults have their own modules.
 
 mod accidents;
 mod admin;
@@ -29,51 +29,51 @@ use crate::machine::{Collector, Machine, create};
 use crate::mutation::Mutation;
 
 pub const BLOCK: u64 = 4096;
-/// More than the activity log has slots for.
+/// More extents than the activity log has slots.
 const EXTENTS: u64 = 12;
 const EXTENT: u64 = 4 << 20;
-/// Few, so that requests meet.
+/// Few blocks per extent, so that requests overlap.
 const BLOCKS_EACH: u64 = 4;
-/// What a disk has beside its extents, for metadata.
+/// The space for metadata, in addition to the extents.
 const REST: u64 = 256 << 10;
 
-/// What a seed makes of a world.
+/// The parameters of one simulation run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Plan {
     pub seed: u64,
     pub primaries: usize,
     pub requests: u32,
-    /// How often the link breaks,
+    /// The number of link cuts.
     pub cuts: u32,
-    /// and for how many connections after another some packets after their begin.
+    /// The number of consecutive connections that break after a random number of packets.
     pub flaps: u32,
-    /// How often one of both directions, or one of both connections alone, is slow.
+    /// How often one direction becomes slow, on both connections or on only one.
     pub lags: u32,
-    /// How often a node waits in vain for a sign of life, though the link is good.
+    /// How often a ping times out although the link is healthy.
     pub timeouts: u32,
-    /// How often a node loses its power.
+    /// How often one node loses power.
     pub crashes: u32,
-    /// How often both do at once, and preferably in the middle of a resync.
+    /// How often both nodes lose power at once, preferably during a resync.
     pub blackouts: u32,
-    /// How often a disk errs.
+    /// How often a disk fails.
     pub disk_errors: u32,
-    /// How often an admin wants something.
+    /// The number of administrator actions.
     pub wishes: u32,
-    /// How often both disks are compared.
+    /// The number of verify runs.
     pub verifies: u32,
     /// Both disks grow.
     pub grows: bool,
-    /// Users discard, too.
+    /// Users also issue discards.
     pub discards: bool,
-    /// States are said twice now and then.
+    /// State packets are sometimes duplicated.
     pub repeats: bool,
-    /// Who loses the race after a cut is not switched off: it gives its device up, and is back with the link.
+    /// The node that loses the race after a cut is not powered off. It demotes itself, and returns when the link does.
     pub gives_up: bool,
-    /// Both take the other one for DRBD's module.
+    /// Each node treats its peer as the DRBD kernel module.
     pub drbd: bool,
-    /// Protocol A over a link that is congested soon: who writes goes ahead of it, or waits for it.
+    /// Uses protocol A over a link that congests quickly, so the writer either enters Ahead mode or waits.
     pub ahead: bool,
-    /// Both go on alone for a while.
+    /// Both nodes continue alone for a while.
     pub splits: bool,
     pub mutation: Option<Mutation>,
 }
@@ -83,7 +83,7 @@ impl Plan {
         Plan { seed, primaries: 1, requests: 250, ..Plan::default() }
     }
 
-    /// Whether something happens that an admin's wish may have to give way to.
+    /// Whether the plan includes events that may cause an administrator's request to be rejected.
     fn has_accidents(&self) -> bool {
         self.cuts + self.crashes + self.wishes + self.blackouts + self.disk_errors + self.verifies > 0
             || self.flaps + self.timeouts > 0
@@ -99,17 +99,17 @@ pub enum Wire {
 
 #[derive(Debug)]
 pub enum Event {
-    /// Both sides are connected.
+    /// The nodes connect.
     Connect,
-    /// A side notices that the connection is gone.
+    /// A node notices that the connection is lost.
     Notice(usize, u32),
-    /// The next packet on that socket arrives.
+    /// The next packet on the given socket arrives.
     Arrive {
         to: usize,
         data: bool,
         line: u32,
     },
-    /// Data that were on a disk before are there again.
+    /// Old data is written to a disk again.
     Land {
         to: usize,
         at: u64,
@@ -118,33 +118,33 @@ pub enum Event {
     User(usize),
     Cut,
     Heal,
-    /// Packets of one kind to one node are slow, or as quick as ever.
+    /// Packets of one kind to one node become slow. `Quick` restores the normal speed.
     Lag,
     Quick,
-    /// A node heard nothing for too long.
+    /// A node's ping times out.
     Timeout,
-    /// A node comes to the end of a connection that the other one closed.
+    /// A node reaches the end of a connection that its peer has closed.
     Lost(usize, u32),
     Crash,
     Blackout,
     Start(usize),
-    /// Whoever lost its peer wants to go on.
+    /// A node that lost its peer asks to continue alone.
     Fence(usize, u32),
-    /// A node hears that the other one goes on.
+    /// A node is told to demote itself, because its peer continues.
     GiveUp(usize, u32),
-    /// A node hears that the other one gave up.
+    /// A node learns that its peer has demoted itself.
     Harmless(usize, u32),
-    /// A node that is back becomes primary again.
+    /// A node that has returned becomes primary again.
     Promote(usize),
     Wish,
     Verify,
-    /// A disk errs from now on.
+    /// A disk starts to fail.
     Err,
-    /// A disk comes back.
+    /// A disk is reattached.
     Attach(usize, u32),
-    /// A disk gets larger.
+    /// A disk grows.
     Grow(usize),
-    /// What was stopped goes on.
+    /// A paused resync or suspended I/O resumes.
     GoOn(usize, Wish),
 }
 
@@ -153,61 +153,61 @@ pub struct World {
     pub time: Timeline<Event>,
     pub random: SeededRandom,
     pub nodes: [Machine; 2],
-    /// What is done wrong, once both nodes are ready.
+    /// The active mutation, which is set once both nodes are ready.
     pub lies: Option<Mutation>,
-    /// Data of resyncs, by their first byte.
+    /// Resync data, by byte offset.
     pub resynced: BTreeMap<u64, Vec<u8>>,
-    /// What is on its way to each node, on the meta socket and on the data socket, when the last of it arrives, and how much longer it
-    /// takes than usual.
+    /// The packets in transit to each node, on the meta socket and on the data socket. `arrivals` has the arrival time of each
+    /// queue's last packet, and `lags` has its extra delay.
     sockets: [[VecDeque<Wire>; 2]; 2],
     arrivals: [[Mono; 2]; 2],
     lags: [[Duration; 2]; 2],
-    /// The connection, by number; each side's part of it.
+    /// The number of the current connection. `is_up` says whether each node considers it up.
     line: u32,
     is_up: [bool; 2],
-    /// Packets until it breaks, and how many connections still do that.
+    /// The number of packets until the connection breaks. `flaps` counts the further connections that will break this way.
     breaks_in: Option<u64>,
     flaps: u32,
     /// Nodes without power.
     is_off: [bool; 2],
-    /// How often each was started.
+    /// Each node's incarnation number.
     lives: [u32; 2],
-    /// Nodes that are to be primary.
+    /// The nodes that should be primary.
     is_primary: [bool; 2],
     fences: u32,
-    /// Who goes on without the other one, until that one gave up.
+    /// The node that has claimed the right to continue alone, until its peer has demoted itself.
     claim: Option<usize>,
-    /// The connection is gone, and perhaps not everybody knows.
+    /// The connection is lost, although the nodes may not have noticed yet.
     is_broken: bool,
     is_cut: bool,
     is_connecting: bool,
-    /// Both lost their power, and did not come together since. Users wait.
+    /// Both nodes lost power, and are not back in sync yet. Users wait meanwhile.
     is_dark: bool,
-    /// How often a blackout still waits for a better moment.
+    /// How many more times a blackout is postponed to wait for a resync.
     patience: u32,
-    /// A node's disk was being copied to when that happened.
+    /// Whether each node was a resync target at the time of the blackout.
     was_target: [bool; 2],
-    /// Disks that are to have more room when they come back, and those that failed.
+    /// The disks that will be larger when they are reattached. `has_failed` marks the disks that failed.
     grows: [bool; 2],
     has_failed: [bool; 2],
-    /// What users of each node had asked when it was still to get its data, and lost a primary.
+    /// For each node, the value of `clock` when it last lost a primary peer while its own disk was not up to date.
     past: [u64; 2],
-    /// Whose disk errs.
+    /// The node whose disk is failing.
     errs: Option<usize>,
     registers: BTreeMap<u64, Register>,
     asked: BTreeMap<u64, (usize, users::Asked)>,
-    /// Counts everything that users do, as the time of their history.
+    /// A logical clock for the users' history, which counts all their actions.
     clock: u64,
     left: u32,
     refused: Vec<HangUp>,
-    /// Blocks that somebody changed on one disk alone, and what verifies found.
+    /// The number of blocks that were corrupted on one disk. `found` has the result of each verify.
     planted: u64,
     found: Vec<u64>,
-    /// The connection ended in order.
+    /// The connection ended with a graceful disconnect.
     has_parted: bool,
-    /// What each decided when it met the other one, on which connection.
+    /// Each node's handshake decision, with the number of the connection.
     met: [Option<(u32, Result<Verdict, Refusal>)>; 2],
-    /// Whose data may go.
+    /// The node that connects with discard-my-data.
     discards: Option<usize>,
     users: Rc<Collector>,
     config: VolumeConfig,
@@ -228,12 +228,12 @@ pub fn disk(seed: u64) -> FaultDevice {
     disk
 }
 
-/// Where a block lies.
+/// Returns the byte offset of a block.
 pub fn place(number: u64) -> u64 {
     number / BLOCKS_EACH * EXTENT + number % BLOCKS_EACH * BLOCK
 }
 
-/// All blocks that users have.
+/// All blocks that users access.
 fn blocks() -> std::ops::Range<u64> {
     0..EXTENTS * BLOCKS_EACH
 }
@@ -331,10 +331,10 @@ impl World {
         }
     }
 
-    /// Both nodes are connected, and whoever is to be primary is that.
+    /// Connects both nodes, and promotes those that the plan makes primary.
     pub fn begin(&mut self) {
         self.settle("both disks are there");
-        // As an admin would: both disks are new and have the same content.
+        // Skip the initial sync as an administrator would, because both disks are new and identical.
         self.wish(0, Wish::DisksAreEqual);
         self.settle("both are connected");
         for node in 0..self.plan.primaries {
@@ -374,13 +374,13 @@ impl World {
         self.nodes.iter_mut().for_each(|node| node.lies = plan.mutation);
     }
 
-    /// Both have another connection, and come to rest on it.
+    /// Reconnects the nodes, and runs until they are idle.
     pub fn start_anew(&mut self) {
         self.hang_up();
         self.settle("another connection");
     }
 
-    /// Runs until nothing happens any more.
+    /// Runs until the simulation is idle.
     pub fn settle(&mut self, what: &str) {
         self.run_until(what, World::is_quiet);
     }
@@ -411,18 +411,18 @@ impl World {
         self.time.planned().next().is_none() && !self.is_dark && self.asked.is_empty() && self.are_idle()
     }
 
-    /// A node's state; nothing while it is off.
+    /// Returns a node's state, or `NOTHING` while it is off.
     fn state(&self, node: usize) -> State {
         self.nodes[node].resource.state(0).unwrap_or(NOTHING)
     }
 
-    /// Both are connected, and have nothing to do.
+    /// Whether both nodes are connected and idle.
     fn are_idle(&self) -> bool {
         let connected = |n: &Machine| n.resource.state(0).is_some_and(|s| s.connection == Conn::Connected);
         self.nodes.iter().all(|n| connected(n) && n.resource.is_quiet() && n.disk.next_due().is_none())
     }
 
-    /// Both are connected, and have the same whole data.
+    /// Whether both nodes are connected and up to date.
     fn is_whole(&self) -> bool {
         let whole = |n: &Machine| {
             n.resource.state(0).is_some_and(|s| {
@@ -433,7 +433,7 @@ impl World {
         !self.is_broken && self.is_up == [true; 2] && self.nodes.iter().all(whole)
     }
 
-    /// Lets both nodes do what they can do now.
+    /// Runs both nodes until neither can make progress at the current time.
     fn work(&mut self) {
         loop {
             let now = self.time.now();

@@ -1,4 +1,4 @@
-//! The two connections between both nodes: late, in order each, and gone at any moment.
+//! The two connections between the nodes. Each delays packets, keeps them in order, and can break at any moment.
 
 use base::Entropy;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::{Event, Plan, Wire, World, say, us};
 use crate::mutation::Mutation;
 
 impl World {
-    /// Connects both, once each of them may.
+    /// Schedules a connection once both nodes are ready for one.
     pub(super) fn connect_soon(&mut self) {
         let is_down = (self.is_up, self.is_off) == ([false; 2], [false; 2]);
         let ready = !self.is_cut && !self.is_connecting && self.fences == 0 && is_down;
@@ -43,13 +43,13 @@ impl World {
         self.line += 1;
         (self.is_up, self.is_broken) = ([true; 2], false);
         if self.flaps > 0 {
-            // While both greet each other, somewhere in a resync, or long after it.
+            // Break during the initial exchange, during a resync, or long after it.
             self.flaps -= 1;
             let most = self.random.pick(&[20, 80, 1000]);
             self.breaks_in = Some(self.random.below(most));
         }
         let now = self.time.now();
-        // Each connection finds out anew.
+        // Each connection determines again which node resolves conflicts.
         let decides = self.line as usize / 2 % 2;
         for node in 0..2 {
             let mut agreed = agreement(node == decides, self.plan);
@@ -59,7 +59,7 @@ impl World {
     }
 
     pub(super) fn send(&mut self, to: usize, wire: Wire) {
-        // What is said into a broken connection reaches nobody.
+        // Packets sent on a broken connection are lost.
         if !self.is_up[1 - to] || self.is_broken {
             return;
         }
@@ -80,7 +80,7 @@ impl World {
         self.carry(to, wire);
     }
 
-    /// In order, each socket at its own pace.
+    /// Queues a packet for delivery. Each socket keeps its own order and has its own delay.
     fn carry(&mut self, to: usize, wire: Wire) {
         let data = matches!(wire, Wire::Data(..));
         let socket = usize::from(data);
@@ -97,7 +97,7 @@ impl World {
         }
         let now = self.time.now();
         if data && self.nodes[to].resource.is_busy() {
-            // Nobody reads the socket.
+            // The busy node does not read its data socket.
             self.time.after(us(200), Event::Arrive { to, data, line });
             return;
         }
@@ -129,7 +129,7 @@ impl World {
         self.is_broken = true;
     }
 
-    /// A node's connection is gone, as it knows now.
+    /// A node notices that its connection is lost.
     pub(super) fn notice(&mut self, node: usize, line: u32) {
         let forgets = self.does(Mutation::ForgetNotice) && node == 0;
         if line + 1 == self.line && self.is_up[node] && !forgets {
@@ -156,7 +156,7 @@ impl World {
         self.time.after(after, Event::Heal);
     }
 
-    /// One direction of both connections, or one connection in one direction.
+    /// Slows down one direction, on both connections or on only one.
     pub(super) fn lag(&mut self) {
         let (to, socket) = (self.random.below(2) as usize, self.random.below(3) as usize);
         let late = self.random.time(us(1000), us(20_000));
@@ -169,7 +169,7 @@ impl World {
         self.time.after(after, Event::Quick);
     }
 
-    /// A node's ping was answered too late: it ends the connection. What it said before still reaches the other one.
+    /// A node's ping times out, so it closes the connection. The packets that it has already sent still reach its peer.
     pub(super) fn time_out(&mut self) {
         let node = self.random.below(2) as usize;
         if self.is_broken || self.is_up != [true; 2] {
@@ -182,7 +182,7 @@ impl World {
         self.time.after(after, Event::Lost(1 - node, self.line));
     }
 
-    /// The other one's end of a connection is closed, and everything that came on it was read.
+    /// A node has read everything from a connection that its peer has closed.
     pub(super) fn lose_last(&mut self, node: usize, line: u32) {
         if line == self.line && self.is_up[node] && !self.is_up[1 - node] {
             say!(self, "{node} has read everything of a connection that is closed");
@@ -193,7 +193,7 @@ impl World {
     }
 }
 
-/// What both speak: an older node can do less.
+/// Returns the protocol version and features that both nodes use. Some seeds model an older node with fewer features.
 pub(super) fn dialect(plan: Plan) -> Dialect {
     let (version, features) = match plan.seed % 7 {
         3 => (Version::new(95), Features::NONE),

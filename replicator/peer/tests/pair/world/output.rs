@@ -1,4 +1,4 @@
-//! What a machine wants of the world around it.
+//! Handles the outputs of the state machines.
 
 use plinth_replicator_peer::decide::{Decision, Verdict};
 use plinth_replicator_peer::{Event as Told, HangUp, Output};
@@ -52,7 +52,7 @@ impl World {
             Told::Parted(answer) => say!(self, "{node} may go: {answer:?}"),
             Told::DiskFailed => {
                 self.has_failed[node] = true;
-                // The other one is the only one now.
+                // The peer's disk is now the only one, so it must not fail.
                 self.nodes[1 - node].disk.clear_all();
             }
             Told::Detached => self.take_disk(node),
@@ -77,7 +77,7 @@ impl World {
         }
     }
 
-    /// Whatever is said has a form in the words that both agreed on.
+    /// Checks that a packet can be encoded and decoded in the agreed protocol version.
     fn check_packet(&self, packet: &DataPacket, bytes: &[u8]) {
         assert!(!self.plan.drbd || is_named_as_drbd_wants(packet), "{packet:?}");
         let dialect: Dialect = super::network::dialect(self.plan);
@@ -92,7 +92,7 @@ impl World {
         Check::Words.demand(read.is_ok(), || format!("{:?}: {packet:?}: {read:?}", self.plan));
     }
 
-    /// Both come to the same, and do nothing only where nothing differs.
+    /// Checks that both nodes reach the same decision, and skip the resync only if no blocks differ.
     fn check_met(&mut self, node: usize, decision: &Decision) {
         let (plan, verdict) = (self.plan, decision.verdict);
         if verdict == Ok(Verdict::Equal) && !plan.drbd && !plan.splits {
@@ -115,7 +115,7 @@ impl World {
     }
 }
 
-/// DRBD answers all that a resync or a verify asks for under one name, whatever it was asked under.
+/// DRBD replies to all resync and verify requests with the same block ID, whatever ID the request had.
 fn is_named_as_drbd_wants(packet: &DataPacket) -> bool {
     match packet {
         DataPacket::RsDataRequest(asked)

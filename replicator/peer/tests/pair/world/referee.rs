@@ -1,7 +1,8 @@
-//! Who goes on when two nodes lose each other: a model of what a cluster, or a handler that switches the other one off, says.
+//! Decides which node continues when the nodes lose contact. It models either a cluster, or a fence handler that powers off the
+//! peer.
 //!
-//! Where a node can give up, all hear the same in one order. The first one that says that it lost the other one has the claim; the other
-//! one gives its device up and says so, and only then the first one goes on.
+//! If nodes can demote themselves, all nodes see the same messages in the same order. The first node to report its peer as lost
+//! gets the claim. The peer demotes itself and confirms that, and only then does the first node continue.
 
 use plinth_replicator_peer::Resource;
 use replicator_wire::ConnectionState as Conn;
@@ -10,7 +11,7 @@ use world::Dice;
 use super::{Event, World, say, us};
 
 impl World {
-    /// Who lost its peer wants to go on.
+    /// Handles a node's request to continue after it has lost its peer.
     pub(super) fn fence(&mut self, node: usize, life: u32) {
         if self.is_off[node] || self.lives[node] != life {
             self.fences -= 1;
@@ -27,7 +28,7 @@ impl World {
             return;
         }
         if self.claim.is_some() {
-            // It is the other one's: this one hears of it, or asks again.
+            // The peer has the claim. This node will either be told to demote itself, or ask again.
             self.time.after(us(2000), Event::Fence(node, life));
             return;
         }
@@ -35,11 +36,11 @@ impl World {
         self.claim = Some(node);
         let after = self.random.time(us(50), us(5000));
         self.time.after(after, Event::GiveUp(1 - node, self.lives[1 - node]));
-        // It hears of that after the other one has given up, or was started anew.
+        // The node gets its verdict after the peer has demoted itself or restarted.
         self.time.after(after + us(1000), Event::Harmless(node, life));
     }
 
-    /// A node hears that the other one goes on.
+    /// Demotes a node, because its peer continues.
     pub(super) fn give_up(&mut self, node: usize, life: u32) {
         if self.is_off[node] || self.lives[node] != life || self.claim != Some(1 - node) {
             return;
@@ -51,12 +52,12 @@ impl World {
             r.give_up(cx);
         });
         self.is_up[node] = false;
-        // What the other one is to be fenced for is over.
+        // A new incarnation cancels this node's pending request to fence its peer.
         self.lives[node] += 1;
         self.time.after(us(3000), Event::Promote(node));
     }
 
-    /// Who has the claim hears that the other one gave up.
+    /// Notifies the node with the claim that its peer has demoted itself.
     pub(super) fn hear_harmless(&mut self, node: usize, life: u32) {
         self.fences -= 1;
         if self.is_off[node] || self.lives[node] != life || self.claim != Some(node) {

@@ -1,4 +1,4 @@
-//! Two nodes whose data went apart.
+//! Tests two nodes whose data has diverged.
 
 use plinth_replicator_peer::HangUp;
 use plinth_replicator_peer::decide::Refusal;
@@ -7,7 +7,8 @@ use replicator_wire::{DiskState, Role};
 use super::{BLOCK, Event, Plan, World, blocks, place, us};
 use crate::check::Check;
 
-/// Each node went on alone for a while. They refuse each other, and neither loses anything, until somebody says whose data may go.
+/// Lets each node write alone for a while. The nodes must then refuse to connect, and lose nothing, until an administrator
+/// chooses whose data to discard.
 pub fn split(plan: Plan) {
     let mut world = World::new(plan);
     world.begin();
@@ -24,7 +25,7 @@ pub fn split(plan: Plan) {
         world.run_until("users of one node", |w| {
             w.left == 0 && w.asked.is_empty() && w.time.planned().next().is_none()
         });
-        // What the other one's users know is of another disk.
+        // The history of one node's users does not apply to the other node's disk.
         world.registers.clear();
     }
     let before = world.all();
@@ -35,7 +36,7 @@ pub fn split(plan: Plan) {
     let is_refused = matches!(world.refused[..], [HangUp::Refused(Refusal::SplitBrain), ..]);
     let has_all = world.all() == before;
     Check::Split.demand(is_refused && has_all, || format!("{plan:?}: {:?}, {has_all}", world.refused));
-    // Somebody gives one side's data up.
+    // An administrator discards one node's data.
     let loser = plan.seed as usize % 2;
     let now = world.time.now();
     world.nodes[loser].call(now, |r, cx| r.demote(cx, 0));
@@ -50,7 +51,7 @@ pub fn split(plan: Plan) {
 }
 
 impl World {
-    /// What each disk has.
+    /// Returns the contents of both disks.
     fn all(&self) -> [Vec<Vec<u8>>; 2] {
         self.nodes.each_ref().map(|node| blocks().map(|block| node.read(place(block), BLOCK)).collect())
     }

@@ -1,4 +1,4 @@
-//! Users of both nodes: what they ask, and whether the answers can be those of one disk.
+//! Generates user requests on both nodes, and checks that the results are consistent with a single disk.
 
 use base::Entropy;
 use block::{Bufs, IoError, Op, Request};
@@ -18,7 +18,7 @@ pub enum Asked {
 }
 
 impl World {
-    /// A user of a node wants something.
+    /// Submits a random user request on a node.
     pub(super) fn ask(&mut self, node: usize) {
         if self.left == 0 {
             return;
@@ -64,7 +64,7 @@ impl World {
                     self.registers.entry(*block).or_default().write_begins(value, value, is_hole);
                 }
                 let request = if is_hole {
-                    // Where the peer knows no discard, none is made.
+                    // Issue no discards if the peer does not support them.
                     let discards = super::network::dialect(self.plan).features.has(Features::TRIM);
                     let op =
                         if how == 5 && discards { Op::Discard } else { Op::WriteZeroes { unmap: how < 8 } };
@@ -79,12 +79,12 @@ impl World {
         }
     }
 
-    /// A machine gives a user's request back.
+    /// Handles a user request that a state machine has completed.
     pub(super) fn finish(&mut self, node: usize, request: Request, result: Result<(), IoError>) {
         let state = self.state(node);
         let lies = self.does(Mutation::PassErrors) && state.disk < DiskState::Inconsistent;
         let result = if lies { Err(block::IoErrorKind::Medium.into()) } else { result };
-        // The only disk may err, or be one that was to get its data from the peer.
+        // Errors are allowed if the only disk is failing, or was still waiting for its data from the peer.
         let alone = state.connection < Conn::Connected || state.peer_disk != DiskState::UpToDate;
         let may_fail =
             self.plan.gives_up || alone && (self.plan.disk_errors > 0 || state.disk < DiskState::UpToDate);
@@ -94,11 +94,11 @@ impl World {
                 self.finished(node, name, &request);
                 continue;
             }
-            // The other one's users may have replaced it: it can neither be repeated, nor said to be there.
+            // The peer's users may have overwritten this write, so it can neither be retried nor reported as successful.
             let is_past =
                 name <= self.past[node] && matches!(self.asked.get(&name), Some((_, Asked::Write { .. })));
             Check::NoError.demand(may_fail || is_past, || format!("{:?}: {request:?}", self.plan));
-            // Nobody knows whether it was written.
+            // It is unknown whether the data was written.
             self.asked.remove(&name);
         }
     }
@@ -126,7 +126,7 @@ impl World {
         }
     }
 
-    /// Somebody saw what a block has.
+    /// Checks an observed block value against that block's history.
     pub(super) fn has_read(&mut self, block: u64, value: u64, begin: u64, now: u64) {
         say!(self, "block {block} is {value}");
         let register = self.registers.entry(block).or_default();
@@ -134,7 +134,7 @@ impl World {
         Check::OneDisk.demand(legal.is_ok(), || format!("{:?}: block {block}: {legal:?}", self.plan));
     }
 
-    /// A user heard that a write is done.
+    /// Records and checks a write that has completed successfully.
     fn written(&mut self, node: usize, blocks: &[u64], value: u64, is_durable: bool) {
         for &block in blocks {
             self.registers.entry(block).or_default().write_ends(value, self.clock, is_durable);
@@ -144,8 +144,8 @@ impl World {
             if self.plan.splits {
                 return;
             }
-            // A node that waits tells nobody anything, nor does one that has its data from this one.
-            // One that is still taken for the target of a resync, and does not know that it is alone, answers nothing from its disk.
+            // A suspended peer completes nothing, and neither does a peer that gets its data from this node. A peer that still
+            // counts as a resync target, and has not noticed the disconnect, serves nothing from its disk.
             let is_target = own.peer_disk == DiskState::Inconsistent && other.connection >= Conn::Connected;
             let goes_on = !self.is_off[1 - node]
                 && !is_target
