@@ -1,4 +1,4 @@
-//! Sessions that move between reactors, and reads that need no task.
+//! Tests sessions that move between reactors, and fast-path reads, which need no task.
 
 use std::collections::HashSet;
 use std::sync::Mutex;
@@ -10,7 +10,7 @@ use block::MemoryDevice;
 
 use super::*;
 
-/// Keeps the thread busy that gives it a request, and notes which one that is.
+/// A device that blocks each submitting thread briefly, and records that thread's ID.
 #[derive(Debug)]
 struct Heavy(MemoryDevice, Arc<Mutex<HashSet<ThreadId>>>);
 
@@ -50,7 +50,7 @@ fn one_of_two_busy_sessions_moves_and_is_found_there_by_a_login_and_by_a_fence()
     registry.insert("heavy", Arc::new(Heavy(MemoryDevice::new(MIB, BLOCK), Arc::clone(&threads)))).unwrap();
     let rig = Rig::start(dir.path(), &registry);
     rig.configure("heavy");
-    // Connections go to the reactors in turns.
+    // Connections are assigned to the reactors round-robin.
     let [mut one, _idle, mut two] = ["one", "idle", "two"].map(|name| login(&rig, name));
     let seen = || threads.lock().unwrap().len();
     assert_eq!((one.read(0).unwrap(), two.read(0).unwrap(), seen()), (0, 0, 1));
@@ -81,7 +81,8 @@ fn one_of_two_busy_sessions_moves_and_is_found_there_by_a_login_and_by_a_fence()
     assert!(again.iter_mut().all(|client| client.read(0).is_err()));
 }
 
-/// A unit on a file in memory, a session that takes long PDUs and has read from it, and what the file has.
+/// Exports a file from `dir`. Returns the daemon, a client that accepts long PDUs and has already read once, and the file's
+/// contents.
 fn lending(dir: &Path, options: &str) -> (Rig, Client, Vec<u8>) {
     let data: Vec<u8> = (0..32u32 << 20).map(|i| (i.wrapping_mul(0x9e37_79b9) >> 25) as u8).collect();
     std::fs::write(dir.join("disk"), &data).unwrap();

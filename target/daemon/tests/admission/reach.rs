@@ -1,4 +1,4 @@
-//! Initiators that are not alike, also while that is being changed.
+//! Tests per-initiator access rights, including changes to them while commands are in flight.
 
 use block::MemoryDevice;
 use iscsi::pdu::LoginStage::{FullFeature, Operational};
@@ -30,7 +30,7 @@ fn who_only_reads_changes_neither_the_data_nor_what_others_may_do() {
     rig.ask(1, (Mode::Device, Op::Update), 1, "removable=1");
     map(&rig, 1, &format!("{WEB1} */ro"));
     let (mut writer, mut reader) = (log_in_to(&rig, TARGET, WEB1), log_in_to(&rig, TARGET, READER));
-    // The control page with SWP.
+    // The Control mode page with SWP set.
     let protect = [0, 0, 0, 0, 0x0a, 0x0a, 0, 0x10, 0x08, 0x40, 0, 0, 0xff, 0xff, 0, 0];
     let compared = [[0; 512], DATA].concat();
     let commands: [(&[u8], &[u8]); 16] = [
@@ -89,7 +89,7 @@ fn a_copy_writes_no_unit_that_is_protected_hidden_or_taken_away_meanwhile() {
     wait_for("a stalled request", || !source.held().is_empty());
     map(&rig, 2, READER);
     source.clear(stall);
-    // The disk ends a request when it gets the next one; the first of these meets a unit attention.
+    // The disk completes a stalled request when it receives the next one. The first of these commands receives a unit attention.
     client.ask_ready().unwrap();
     client.write(64, 512, &DATA).unwrap();
     let ends = [(); 3].map(|()| client.ended().unwrap());
@@ -108,7 +108,7 @@ fn a_readers_writes_that_wait_do_not_pass_once_it_has_lost_the_unit() {
     map(&rig, 1, "*/ro");
     let mut reader = log_in_to(&rig, TARGET, READER);
     (0..5).for_each(|n| reader.write(n, 512, &DATA).unwrap());
-    // No limit holds this one back: the writes have arrived.
+    // The rate limit does not delay this command, so its reply shows that the writes have arrived.
     reader.ask_ready().unwrap();
     let before = (0..).take_while(|_| reader.ended().unwrap() != 0).count();
     map(&rig, 1, "none");

@@ -1,4 +1,4 @@
-//! A target that is a service of a cluster tells an initiator nothing that would make it give up.
+//! Tests that a target run as a cluster service never sends a reply that would make an initiator stop retrying.
 
 use std::sync::atomic::AtomicBool;
 
@@ -96,7 +96,7 @@ fn a_device_that_was_given_up_ends_the_session_without_an_answer() {
     assert_eq!(client.read(0).unwrap(), 0);
     assert!(gate.set(GateState::Fenced { epoch: 1 }));
     assert_eq!(client.read(0).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
-    // After a while one is let in, to find out whether the device is back.
+    // After a while, one login is admitted to probe whether the device has returned.
     let mut refusals =
         (0..5).filter_map(|_| rig.login("4/1/1").map(|mut late| late.read(0).unwrap_err()).err());
     assert_eq!(refusals.next(), again());

@@ -1,4 +1,4 @@
-//! Units that change, or are reached by two ways, while commands are under way.
+//! Tests LUNs that change, or are reached through two targets, while commands are in flight.
 
 use std::time::Instant;
 
@@ -40,11 +40,11 @@ fn a_reset_waits_for_writes_that_came_by_another_target() {
     wait_for("a stalled request", || !disk.held().is_empty());
     assert!(!second.reset_unit(Duration::from_millis(200)).unwrap(), "the write is still under way");
     disk.clear(stall);
-    // The disk ends a request on the thread that it came from.
+    // The disk completes a request on the thread that submitted it.
     let until = Instant::now() + LIMIT;
     while !second.is_reset(Duration::from_millis(20)).unwrap() {
         assert!(Instant::now() < until, "the reset is never answered");
-        // This one has a unit attention first, or no session any more.
+        // Ignore the result, because this read gets a unit attention or finds its session closed.
         let _ = log_in_to(&rig, TARGET, &format!("{WEB1}.poke")).read(0);
     }
     rig.daemon.stop();
@@ -59,7 +59,7 @@ fn what_waits_for_one_medium_does_not_go_to_the_next() {
     rig.ask(1, (Mode::Device, Op::Update), 1, "iops_limit=2");
     let mut client = log_in_to(&rig, TARGET, WEB1);
     (0..3).for_each(|n| client.write(n * 8, 4096, &[7; 4096]).unwrap());
-    // No limit holds this one back, nor the first write.
+    // The rate limit delays neither this command nor the first write.
     client.ask_ready().unwrap();
     assert_eq!([client.ended().unwrap(), client.ended().unwrap()], [0, 0]);
     rig.ask(1, (Mode::Device, Op::Update), 1, "online=0");
@@ -101,7 +101,7 @@ fn a_copy_does_not_go_on_with_another_medium_of_the_unit_that_it_writes() {
     rig.ask(1, (Mode::Device, Op::Update), 2, "online=0,path=new");
     rig.ask(1, (Mode::Device, Op::Update), 2, "online=1");
     source.clear(stall);
-    // The disk ends the copy's read when its thread asks for something.
+    // The disk completes the copy's read when that thread submits another request.
     client.read(0).unwrap();
     client.ended().unwrap();
     let found = Blocking::open(Arc::new(new)).unwrap().read(0, 4096).unwrap();
@@ -112,7 +112,7 @@ fn a_copy_does_not_go_on_with_another_medium_of_the_unit_that_it_writes() {
 #[test]
 fn a_disk_that_is_sanitized_gets_no_other_name() {
     let dir = tempfile::tempdir().unwrap();
-    // It is written for minutes.
+    // Sanitizing a disk of this size takes minutes.
     let rig = start(dir.path(), vec![("large", Arc::new(MemoryDevice::new(16 << 30, BLOCK)))]);
     rig.configure("large");
     let mut client = log_in_to(&rig, TARGET, WEB1);

@@ -1,4 +1,4 @@
-//! Vectors, both ends against each other, and every way to fail.
+//! CHAP test vectors, exchanges between both ends, and every failure case.
 
 use super::*;
 use crate::text::{Repeats, Text, TextLimits};
@@ -17,7 +17,7 @@ fn keys(text: &Text) -> Vec<(Key, &str)> {
     text.iter().map(|(key, value)| (Key::parse(key).unwrap(), value)).collect()
 }
 
-/// Runs both ends to the end.
+/// Runs the exchange between both ends to completion.
 fn run(initiator: &mut InitiatorAuth, target: &mut TargetAuth, seed: u64) -> Result<(), AuthError> {
     let (mut theirs, mut ours) = (SeededRandom::new(seed), SeededRandom::new(seed + 1));
     let mut to_target = TextWriter::new();
@@ -129,7 +129,7 @@ fn unknown_user_and_wrong_secret_look_the_same() {
     assert_eq!(attempt("mallory", "nobody's secret."), AuthError::Refused("mallory".into()));
 }
 
-/// A target that has sent its challenge, and what it sent.
+/// Returns a target that has sent its challenge, and the text that it sent.
 fn challenged(outgoing: Option<Account>) -> (TargetAuth, Text) {
     let mut t = TargetAuth::new(vec![account("alice", "right")], outgoing, &[Algorithm::Md5]);
     let mut out = TextWriter::new();
@@ -203,12 +203,12 @@ fn an_impostor_target_is_refused() {
         let mut i = InitiatorAuth::new(Some(alice.clone()), Some(account("target", "proof")), &[]).unwrap();
         assert_eq!(run(&mut i, &mut TargetAuth::new(vec![alice], Some(target), &[]), 3), Err(expected));
     }
-    // One that says that none is needed.
+    // A target that claims that no authentication is needed.
     let mut i = InitiatorAuth::new(Some(account("a", "b")), Some(account("t", "s")), &[]).unwrap();
     i.start(&mut TextWriter::new());
     let error = i.step(&[(Key::AuthMethod, "None")], &mut SeededRandom::new(1), &mut TextWriter::new());
     assert!(matches!(error, Err(AuthError::NoMethod { ours: "CHAP", .. })));
-    // One that has nothing to show.
+    // A target that has no outgoing account.
     let alice = account("alice", "right");
     let mut i = InitiatorAuth::new(Some(alice.clone()), Some(account("t", "s")), &[]).unwrap();
     assert_eq!(
@@ -268,7 +268,7 @@ fn secrets_are_not_shown() {
 }
 
 proptest! {
-    /// Nothing but the secret gets in.
+    /// Only the correct secret authenticates.
     #[test]
     fn only_the_secret_passes(a in "[ -~]{1,20}", b in "[ -~]{1,20}", seed in any::<u64>()) {
         let seed = seed / 2;

@@ -1,4 +1,4 @@
-//! Rules one by one, and whole negotiations between two of them.
+//! Tests each negotiation rule, and complete negotiations between two negotiators.
 
 use super::*;
 use crate::params::{DigestKind, TaskReporting};
@@ -19,7 +19,7 @@ fn target() -> Negotiator {
     Negotiator::leading(Role::Target, Settings::default())
 }
 
-/// What `negotiator` answers in the operational stage.
+/// Returns the reply of `negotiator` to `pairs` in the operational stage.
 fn answer(negotiator: &mut Negotiator, pairs: &str) -> Result<String, NegotiationError> {
     let mut out = TextWriter::new();
     negotiator.receive(&text(pairs), LoginStage::Operational, &mut out)?;
@@ -70,7 +70,7 @@ fn answers_by_the_rule_of_each_key() {
         ("DataDigest=CRC32C,None", "DataDigest=None"),
         ("TaskReporting=FastAbort,RFC3720", "TaskReporting=RFC3720"),
         ("iSCSIProtocolLevel=31", "iSCSIProtocolLevel=2"),
-        // Inadmissible: the value stays.
+        // Invalid proposals leave the value unchanged.
         ("MaxConnections=0", "MaxConnections=Reject"),
         ("MaxConnections=65536", "MaxConnections=Reject"),
         ("MaxBurstLength=511", "MaxBurstLength=Reject"),
@@ -87,11 +87,11 @@ fn answers_by_the_rule_of_each_key() {
         ("OFMarker=No", "OFMarker=No"),
         ("IFMarkInt=2048~8192", "IFMarkInt=Irrelevant"),
         ("OFMarkInt=1", "OFMarkInt=Irrelevant"),
-        // Nobody knows these.
+        // Unknown keys.
         ("X-com.example.speed=fast", "X-com.example.speed=NotUnderstood"),
         ("RDMAExtensions=Yes", "RDMAExtensions=NotUnderstood"),
         ("X-com.example.speed=NotUnderstood", ""),
-        // Declared, so not answered.
+        // Declarations get no reply.
         ("MaxRecvDataSegmentLength=512", ""),
         ("InitiatorAlias=me", ""),
     ] {
@@ -247,20 +247,20 @@ fn discovery_makes_much_irrelevant_wherever_the_type_stands() {
 
 #[test]
 fn burst_lengths() {
-    // In one text, in either order.
+    // Both keys in one request, in either order.
     let mut n = target();
     assert_eq!(
         answer(&mut n, "FirstBurstLength=65536 MaxBurstLength=4096").unwrap(),
         "MaxBurstLength=4096 FirstBurstLength=4096"
     );
-    // Nothing unsolicited.
+    // Without unsolicited data, FirstBurstLength is irrelevant.
     let mut n = target();
     assert_eq!(
         answer(&mut n, "FirstBurstLength=65536 ImmediateData=No InitialR2T=Yes MaxBurstLength=512").unwrap(),
         "ImmediateData=No InitialR2T=Yes MaxBurstLength=512 FirstBurstLength=Irrelevant"
     );
     assert_eq!(n.session().first_burst_len, 512);
-    // A silent initiator gets a proposal.
+    // If the initiator does not propose FirstBurstLength, the target does.
     let mut n = target();
     answer(&mut n, "MaxBurstLength=4096 MaxRecvDataSegmentLength=8192").unwrap();
     let mut out = TextWriter::new();
@@ -278,7 +278,7 @@ fn burst_lengths() {
     answer(&mut n, "FirstBurstLength=1024").unwrap();
     assert!(n.is_settled());
     assert_eq!(n.session().first_burst_len, 1024);
-    // Later and smaller.
+    // A later MaxBurstLength that is smaller than the agreed FirstBurstLength.
     let mut n = target();
     answer(&mut n, "FirstBurstLength=65536").unwrap();
     assert_eq!(
@@ -400,7 +400,7 @@ fn an_initiator_lives_with_an_old_target() {
     assert!(answer(&mut i, "InitiatorName=iqn.2001-04.com.example").is_err(), "from the wrong side");
 }
 
-/// The kernel's target (LIO) leaves out what RFC 7143 6.2.2 lets it leave out.
+/// The kernel's target (LIO) omits the replies that RFC 7143 6.2.2 makes optional.
 #[test]
 fn what_a_proposal_decides_alone_needs_no_answer() {
     let settings = with(&[("ImmediateData", "No"), ("InitialR2T", "Yes")]);
@@ -415,7 +415,7 @@ fn what_a_proposal_decides_alone_needs_no_answer() {
     assert!(n.is_settled());
     let s = n.session();
     assert!(!s.immediate_data && s.initial_r2t && s.data_pdu_in_order && s.data_sequence_in_order);
-    // An answer may come all the same, and then it has to be the right one.
+    // A reply may still arrive, and must then have the correct value.
     assert!(answer(&mut n, "ImmediateData=No").is_ok());
     assert!(answer(&mut n, "InitialR2T=No").is_err());
 }
@@ -455,7 +455,7 @@ fn any_settings() -> impl Strategy<Value = Settings> {
 }
 
 proptest! {
-    /// Whatever both want, they end with the same values, or with no digest in common.
+    /// With any settings, both sides either agree on the same values or find no common digest.
     #[test]
     fn any_two_agree(a in any_settings(), b in any_settings(), discovery in any::<bool>()) {
         let kind = if discovery { SessionType::Discovery } else { SessionType::Normal };

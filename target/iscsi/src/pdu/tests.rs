@@ -1,10 +1,10 @@
-//! Round trips of every PDU, known bytes, and refusals.
+//! Tests round trips of every PDU, known encodings, and rejection of malformed PDUs.
 
 use super::*;
 use base::Entropy;
 use base::random::SeededRandom;
 
-/// Random headers with every opcode: parsing does not panic, and what parses is the same after encode and parse.
+/// Parsing random headers with every opcode does not panic, and each parsed PDU survives encoding and parsing again.
 #[test]
 fn whatever_parses_round_trips() {
     let mut random = SeededRandom::new(1);

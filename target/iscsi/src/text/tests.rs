@@ -1,4 +1,4 @@
-//! Text in, text out.
+//! Tests parsing and writing of key=value text.
 
 use super::*;
 use proptest::prelude::*;

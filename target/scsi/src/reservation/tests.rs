@@ -1,4 +1,4 @@
-//! Each rule, and random sequences against the invariants.
+//! Tests each reservation rule, and checks the invariants on random command sequences.
 
 use std::collections::BTreeMap;
 
@@ -71,7 +71,7 @@ fn generation(r: &Reservations, who: &Nexus) -> u32 {
     u32::from_be_bytes(fetch(r, who, 0)[..4].try_into().unwrap())
 }
 
-/// The reservation as READ RESERVATION tells it: key and type.
+/// Returns the key and type that READ RESERVATION reports.
 fn reserved_as(r: &Reservations, who: &Nexus) -> Option<(u64, u8)> {
     let bytes = fetch(r, who, 1);
     (bytes.len() > 8).then(|| {
@@ -113,7 +113,7 @@ fn register_follows_table_61() {
 
 #[test]
 fn types_exclude_whom_they_should() {
-    // (type, registered others read, write, unregistered others read, write)
+    // Columns: type, whether other registrants may read and write, whether unregistered initiators may read and write.
     let table = [
         (1, true, false, true, false),
         (3, false, false, false, false),
@@ -133,7 +133,7 @@ fn types_exclude_whom_they_should() {
         assert_eq!(may(&r, &stranger), (read, write), "type {kind}: not registered");
         let key = if kind >= 7 { 0 } else { 1 };
         assert_eq!(reserved_as(&r, &stranger), Some((key, kind)));
-        // Again the same: nothing happens. Another type, or another nexus: conflict.
+        // Repeating the reservation has no effect. Another type or another nexus causes a conflict.
         assert_eq!(out(&mut r, &a, RESERVE, kind, 1, 0), Ok(Effect::default()));
         let other = if kind == 1 { 3 } else { 1 };
         assert_eq!(out(&mut r, &a, RESERVE, other, 1, 0), Err(Refusal::Conflict));
@@ -226,7 +226,7 @@ fn preempt_of_the_holder_takes_the_reservation_over() {
     );
     assert_eq!(effect.abort, [a.id]);
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![2, 3], Some((2, 6))));
-    // The same type again: those who stay are not told.
+    // If the type does not change, the remaining registrants are not notified.
     let effect = out(&mut r, &c, PREEMPT, 6, 3, 2).unwrap();
     assert_eq!(effect.attentions, [(b.id, Attention::RegistrationsPreempted)]);
     // The holder may preempt itself to change the type, and stays registered.
@@ -255,7 +255,7 @@ fn several_nexuses_with_one_key_go_together() {
     let effect = out(&mut r, &c, PREEMPT_AND_ABORT, 1, 3, 1).unwrap();
     assert_eq!(effect.abort, [a.id, b.id]);
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![3], Some((3, 1))));
-    // One's own key, without holding: one's own registration goes, quietly, and one's own tasks stay.
+    // A non-holder that preempts its own key loses its registration without a unit attention, and its tasks are not aborted.
     let (mut r, [a, ..]) = three();
     assert_eq!(out(&mut r, &a, PREEMPT_AND_ABORT, 1, 1, 1), Ok(Effect::default()));
     assert_eq!(keys(&r, &a), [2, 3]);
@@ -357,7 +357,7 @@ fn spec_i_pt_and_all_tg_pt_register_others() {
         Err(Refusal::InvalidFieldInParameters(32, None))
     ));
     assert!(keys(&r, &a).is_empty(), "nothing was changed");
-    // One port by itself, both of a device's; who is named again counts once.
+    // Name one port individually, and both ports of one device. A port that is named twice counts once.
     let device = device_id("iqn.2003-01.HOST:1");
     let ids = [port_id(&port(9)), device.clone(), port_id(&port(0)), device];
     let data = with_ids(5, 0x08 | 0x04, &ids);
@@ -484,7 +484,7 @@ fn register_and_move_gives_the_reservation_away() {
     raw(&mut r, &a, MOVE, 0, &good).unwrap();
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![2, 3, 44], Some((44, 6))));
     assert_eq!((r.view(&a), r.view(&c), r.view(&d)), (View::ExclusiveAccess, View::Free, View::Free));
-    // To somebody who is registered, and staying registered.
+    // Move to a nexus that is already registered, and keep the sender's registration.
     raw(&mut r, &d, MOVE, 0, &move_to(44, 55, 0, 1, &port_id(&b.initiator))).unwrap();
     assert_eq!((keys(&r, &a), reserved_as(&r, &a)), (vec![55, 3, 44], Some((55, 6))));
     assert_eq!(generation(&r, &a), 5);
@@ -515,7 +515,7 @@ fn durable_before_good() {
     let (mut r, [a, b, _]) = three();
     assert_eq!(out(&mut r, &b, REGISTER, 0, 2, 22).unwrap().persist, None, "APTPL was never asked for");
     let ticket = raw(&mut r, &a, REGISTER, 0, &basic(1, 11, 1)).unwrap().persist.expect("must be written");
-    // The write failed: whoever comes next writes, even where its own command changes nothing.
+    // After a failed write, the next command persists the state, even if that command changes nothing.
     out(&mut r, &a, RESERVE, 3, 11, 0).unwrap();
     let again = out(&mut r, &a, RESERVE, 3, 11, 0).unwrap().persist.expect("not written yet");
     assert!(again > ticket);
@@ -529,7 +529,7 @@ fn durable_before_good() {
     assert_eq!((keys(&after, &a), reserved_as(&after, &a)), (vec![11, 22, 3], Some((11, 3))));
     assert_eq!(generation(&after, &a), 0);
     assert_eq!(after.restore(&image), Err(ImageError::InUse));
-    // Without APTPL the medium must forget.
+    // Without APTPL, the persisted state must be erased.
     let off = raw(&mut after, &a, REGISTER, 0, &basic(11, 12, 0)).unwrap().persist.expect("must be erased");
     assert_eq!(after.image(), None);
     after.persisted(off);
@@ -602,7 +602,7 @@ fn nexus_of(n: u8) -> Nexus {
     nexus(n, u16::from(n % 2) + 1)
 }
 
-/// A list that is valid in form, whatever it asks for.
+/// Builds a well-formed parameter list for any service action.
 fn list(action: u8, key: u64, action_key: u64, flags: u8, other: u8) -> Vec<u8> {
     let id = port_id(&nexus_of(other).initiator);
     if action == MOVE {
@@ -619,7 +619,7 @@ fn list(action: u8, key: u64, action_key: u64, flags: u8, other: u8) -> Vec<u8> 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// The machine's rules hold after any sequence of commands, and who may do what follows from who is registered.
+    /// The state machine's invariants hold after any command sequence, and each nexus's access follows from the registrations.
     #[test]
     fn any_sequence_keeps_the_invariants(sequence in proptest::collection::vec(moves(), 1..60)) {
         let mut r = Reservations::new(6);
@@ -690,11 +690,11 @@ proptest! {
     }
 }
 
-/// What each nexus may do, derived again from scratch from what PERSISTENT RESERVE IN reports.
+/// Checks each nexus's access against a model derived only from what PERSISTENT RESERVE IN reports.
 fn views_follow(r: &Reservations) -> Result<(), TestCaseError> {
     let stranger = nexus(40, 9);
     let Ok(full) = r.persistent_in(&stranger, &[0x5e, 3, 0, 0, 0, 0, 0, 0xff, 0xff, 0]) else {
-        // A SCSI-2 reservation: exactly its holder passes.
+        // With a SCSI-2 reservation, only the holder has access.
         let free = (0..5).filter(|&n| r.view(&nexus_of(n)) == View::Free).count();
         prop_assert_eq!(free, 1);
         prop_assert_eq!(r.view(&stranger), View::Legacy);

@@ -1,4 +1,4 @@
-//! What is done without a task is what a task would have answered with GOOD.
+//! Tests that the fast path handles only commands for which a task would have returned GOOD.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use block::{Found, Loan};
 
 use super::*;
 
-/// Does all at once, and lends where it may; `meanwhile` is what another thread does.
+/// A channel that completes everything immediately, and lends pages if allowed. `meanwhile` simulates another thread during a
+/// read.
 struct Quick<'a> {
     at: Cell<Option<u64>>,
     meanwhile: &'a dyn Fn(),

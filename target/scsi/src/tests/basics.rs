@@ -53,7 +53,7 @@ fn refuses_what_lies_outside_or_is_too_long_or_protected() {
     let mut at = big.attach(1);
     big.run(&mut at, &cdb16(0x88, 0, 0, 32769), b"", u32::MAX).sense_is(5, 0x2400);
     assert_eq!(big.run(&mut at, &cdb16(0x88, 0, 0, 32768), b"", u32::MAX).good().len(), 16 << 20);
-    // NACA, a reserved bit, an unknown operation code, a CDB that is too short.
+    // NACA, a reserved bit, an unknown operation code, and a CDB that is too short.
     let mut naca = cdb10(0x28, 0, 0, 1);
     naca[9] = 0x04;
     big.run(&mut at, &naca, b"", 512).sense_is(5, 0x2400);
@@ -87,7 +87,8 @@ fn residuals() {
         assert_eq!((a.transfer_len, a.data.len()), (1024, got));
         a.good();
     }
-    // Sent a part of a block: nothing is written. Sent fewer blocks, or more: those that were asked for and sent.
+    // If the data ends in a partial block, nothing is written. With too few or too many blocks, those that were both requested
+    // and sent are written.
     let a = rig.run(&mut at, &cdb10(0x2a, 0, 0, 2), &[9; 700], 0);
     a.sense_is(5, 0x0e03);
     assert_eq!(a.transfer_len, 1024);
@@ -139,7 +140,7 @@ fn inquiry_and_its_pages() {
     page(&mut at, 0xc0).sense_is(5, 0x2400);
     rig.run(&mut at, &[0x12, 0, 1, 1, 0, 0], b"", 256).sense_is(5, 0x2400);
     assert_eq!(rig.run(&mut at, &[0x12, 0, 0, 0, 5, 0], b"", 256).good().len(), 5, "allocation length");
-    // Designators: whole, within the page, and the unit knows its own.
+    // The designators are complete and fit the page, and the LUN recognizes its own.
     let ids = page(&mut at, 0x83).good();
     let mut p = 4;
     let mut naa_seen = false;
@@ -206,14 +207,14 @@ fn mode_pages_are_sensed_and_selected() {
     rig.run(&mut other, &[0; 6], b"", 0).sense_is(6, 0x2a01);
     rig.run(&mut at, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0).good();
     assert_eq!(rig.take_log(), ["write 0+512 fua=true"]);
-    // A bit that may not change, a page that is not there, a length that is not the page's.
+    // A bit that is not changeable, an unknown page, and a wrong page length.
     let mut bad = new.clone();
     bad[7] = 1;
     rig.run(&mut at, &[0x15, 0x10, 0, 0, 24, 0], &bad, 0).sense_is(5, 0x2600);
     rig.run(&mut at, &[0x15, 0x10, 0, 0, 6, 0], &[0, 0, 0, 0, 0x30, 0], 0).sense_is(5, 0x2600);
     rig.run(&mut at, &[0x15, 0x10, 0, 0, 5, 0], &[0, 0, 0, 0, 0x08], 0).sense_is(5, 0x1a00);
     rig.run(&mut at, &[0x15, 0x11, 0, 0, 24, 0], &new, 0).sense_is(5, 0x2400);
-    // SWP protects, D_SENSE changes the format.
+    // SWP write-protects the LUN, and D_SENSE changes the sense data format.
     let mut control = rig.run(&mut at, &[0x5a, 8, 0x0a, 0, 0, 0, 0, 0, 255, 0], b"", 255).good();
     control[..8].fill(0);
     control[8 + 4] |= 0x08;
@@ -254,7 +255,7 @@ fn read_only_and_offline() {
     rig.run(&mut at, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0).sense_is(7, 0x2700);
     rig.run(&mut at, &cdb10(0x28, 0, 0, 1), b"", 512).good();
     assert_eq!(rig.run(&mut at, &[0x1a, 8, 8, 0, 255, 0], b"", 255).good()[2], 0x90);
-    // Its device may take no writes for a while, whatever an admin says.
+    // The device may be temporarily write-protected, regardless of the administrator's setting.
     let change = |change| rig.unit.update(&change).unwrap();
     change(LuChange { read_only: Some(false), is_protected: Some(true), ..LuChange::default() });
     rig.run(&mut at, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0).sense_is(7, 0x2700);

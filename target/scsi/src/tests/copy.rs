@@ -34,7 +34,7 @@ fn blocks(source: u16, destination: u16, count: u16, from: u64, to: u64) -> Vec<
     d
 }
 
-/// Bytes from (LBA, offset) to (LBA, offset).
+/// Builds a segment descriptor that copies bytes from one (LBA, offset) to another.
 fn bytes(source: u16, destination: u16, count: u32, from: (u64, u16), to: (u64, u16)) -> Vec<u8> {
     let mut d = vec![0x0a, 0, 0, 0x1c];
     d.extend(source.to_be_bytes());
@@ -74,7 +74,7 @@ fn copy(rig: &Rig, at: &mut ItNexusLun, list: &[u8]) -> Answer {
     rig.run(at, &cdb(list.len()), list, 0)
 }
 
-/// Runs a task whose operations go to the rig of the unit that they name; the first is the task's own.
+/// Runs a copy, and sends each operation to the rig of the LUN that it names. The first rig owns the task.
 fn run_over(rigs: &[&Rig], at: &mut ItNexusLun, list: &[u8]) -> Answer {
     let mut task = rigs[0].task(at, &cdb(list.len()), list, 0);
     let mut input = Input::Start;
@@ -116,7 +116,7 @@ fn copies_blocks_within_a_unit() {
     assert_eq!(answer.transfer_len, l.len() as u64);
     answer.good();
     assert_eq!(rig.peek(8192 * 512, 2 << 20), data);
-    // Nothing to do.
+    // Empty lists succeed.
     copy(&rig, &mut at, &[]).good();
     copy(&rig, &mut at, &list(0, 3, &[], &[])).good();
     copy(&rig, &mut at, &list(0, 3, &[cscd(9, 512)], &[])).good();
@@ -132,7 +132,7 @@ fn copies_between_units_of_different_blocks() {
     let cscds = [cscd(1, 512), cscd(2, 4096)];
     run_over(&[&two, &one], &mut at, &list(3, 0, &cscds, &[blocks(0, 1, 128, 7, 5)])).good();
     assert_eq!(two.peek(5 * 4096, 64 << 10), data);
-    // DC: the count is of the destination's blocks.
+    // With DC set, the count refers to the destination's blocks.
     let mut counted = blocks(0, 1, 2, 7, 100);
     counted[1] = 0x02;
     run_over(&[&two, &one], &mut at, &list(3, 0, &cscds, &[counted])).good();
@@ -182,7 +182,7 @@ fn a_list_identifier_is_used_once_at_a_time() {
     copy(&rig, &mut b, &l).good();
     assert_eq!(rig.run(&mut a, &results(0, 7), b"", 1024).good()[4..7], [0, 0, 0]);
     rig.run(&mut a, &results(1, 7), b"", 1024).sense_is(5, 0x2400);
-    // Aborted: gone, and its range with it.
+    // Aborting the copy removes its result, and releases its range.
     drop(task);
     rig.run(&mut a, &results(0, 7), b"", 1024).sense_is(5, 0x2400);
     copy(&rig, &mut a, &l).good();
@@ -251,7 +251,7 @@ fn what_a_segment_cannot_reach_aborts_the_copy() {
     *rig.fail.borrow_mut() = Some(IoError::new(IoErrorKind::Medium));
     let l = list(1, 0, &[cscd(1, 512)], &[blocks(0, 0, 1, 0, 9)]);
     copy(&rig, &mut at, &l).sense_is(0xa, 0x0d01);
-    // The failed copy holds nothing.
+    // The failed copy has released everything that it held.
     copy(&rig, &mut at, &l).good();
 }
 
@@ -332,7 +332,7 @@ fn says_what_it_can() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Any bytes from anywhere to anywhere, overlapping or not, is what a memmove would do; nothing else changes.
+    /// Any byte copy, overlapping or not, behaves like memmove and changes nothing else.
     #[test]
     fn bytes_move_as_in_memory(
         len in 0..40_000u32,

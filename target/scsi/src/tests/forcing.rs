@@ -12,7 +12,7 @@ fn every_nexus_hears_once_of_a_failed_flush() {
     rig.run(&mut a, &SYNC, b"", 0).good();
     rig.run(&mut b, &SYNC, b"", 0).sense_is(3, 0x0c00);
     rig.run(&mut b, &SYNC, b"", 0).good();
-    // Who comes after the failure has lost nothing.
+    // A nexus that attaches after the failure has lost nothing.
     rig.run(&mut rig.attach(3), &SYNC, b"", 0).good();
 }
 
@@ -70,7 +70,7 @@ fn a_failed_fua_write_and_a_port_that_was_away() {
     let mut b = rig.attach(2);
     rig.run(&mut b, &SYNC, b"", 0).sense_is(3, 0x0c00);
     rig.run(&mut b, &SYNC, b"", 0).good();
-    // A write that is not forced says nothing about others.
+    // A failed write without FUA does not affect other nexuses.
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
     rig.run(&mut a, &[0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0], &[1; 512], 0).sense_is(3, 0x0c00);
     rig.run(&mut b, &SYNC, b"", 0).good();
@@ -87,7 +87,7 @@ fn a_failure_whose_answer_may_be_lost_is_told_of_again() {
     rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
     rig.run(&mut a, &SYNC, b"", 0).good();
     rig.unit.detach(NexusId(1));
-    // Nor is it known that the second answer arrived.
+    // The second reply may not have arrived either.
     let mut a = rig.attach(1);
     rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
     rig.unit.logged_out(NexusId(1));
@@ -101,7 +101,7 @@ fn who_goes_on_for_a_while_has_heard() {
     let mut a = rig.attach(1);
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
     rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
-    // More than fit into a session's window.
+    // More commands than fit into a session's window.
     (0..150).for_each(|_| drop(rig.run(&mut a, &SYNC, b"", 0).good()));
     rig.unit.detach(NexusId(1));
     rig.run(&mut rig.attach(1), &SYNC, b"", 0).good();

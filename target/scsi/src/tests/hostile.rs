@@ -1,4 +1,4 @@
-//! Whatever an initiator sends: nothing panics, every command ends, and no reply is longer than what is taken.
+//! Sends arbitrary commands. Nothing may panic, every command must complete, and no reply may exceed the expected length.
 
 use block::IoErrorKind;
 use proptest::prelude::*;
@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::opcodes;
 
-/// A CDB of the table with random fields, most of them where fields are, or random bytes.
+/// Generates a CDB from the command table with random values, mostly in defined fields, or entirely random bytes.
 fn cdb() -> impl Strategy<Value = Vec<u8>> {
     let listed = (any::<prop::sample::Index>(), prop::collection::vec(any::<u8>(), 16), 0..10u8).prop_map(
         |(index, noise, mode)| {

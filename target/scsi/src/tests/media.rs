@@ -1,4 +1,4 @@
-//! Commands to the medium beyond READ and WRITE.
+//! Tests medium access commands other than READ and WRITE.
 
 use block::IoErrorKind;
 
@@ -48,7 +48,7 @@ fn or_write_and_write_atomic() {
     fill(&rig, &mut at, 0, 4, 0x0f);
     rig.run(&mut at, &cdb16(0x8b, 0, 1, 2), &[0xa0; 1024], 0).good();
     assert_eq!(rig.peek(0, 2048), [vec![0x0f; 512], vec![0xaf; 1024], vec![0x0f; 512]].concat());
-    // Eight blocks a physical block: atomic writes are of whole ones.
+    // A physical block has eight logical blocks, and atomic writes must cover whole physical blocks.
     let mut atomic = cdb16(0x9c, 0, 8, 8);
     rig.run(&mut at, &atomic, &[7; 4096], 0).good();
     assert_eq!(rig.peek(4096, 4096), vec![7; 4096]);
@@ -61,19 +61,19 @@ fn or_write_and_write_atomic() {
     rig.run(&mut at, &cdb16(0x9c, 0, 8, 0), b"", 0).good();
 }
 
-/// Steps of several tasks, interleaved by hand.
+/// Interleaves the steps of several tasks manually.
 #[test]
 fn an_atomic_write_excludes_writes_and_reads_notice_it() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     fill(&rig, &mut at, 0, 2, 1);
-    // A write holds its range while COMPARE AND WRITE wants it.
+    // COMPARE AND WRITE waits for a range that a write holds.
     let mut write = rig.task(&mut at, &cdb16(0x8a, 0, 1, 1), &[5; 512], 0);
     let Step::Io { op: write_op, .. } = rig.step(&mut write, Input::Start) else { panic!() };
     let data = [vec![1; 512], vec![5; 512], vec![8; 1024]].concat();
     let mut swap = rig.task(&mut at, &caw(0, 2), &data, 0);
     assert!(matches!(rig.step(&mut swap, Input::Start), Step::Wait));
-    // A read that began before goes on meanwhile.
+    // A read that started earlier continues meanwhile.
     let mut read = rig.task(&mut at, &cdb16(0x88, 0, 0, 2), b"", 1024);
     let Step::Io { op: read_op, .. } = rig.step(&mut read, Input::Start) else { panic!() };
     let input = rig.io(write_op);
@@ -82,10 +82,10 @@ fn an_atomic_write_excludes_writes_and_reads_notice_it() {
     let Step::Io { op, .. } = rig.step(&mut swap, Input::Woken) else { panic!() };
     let input = rig.io(op);
     let Step::Io { op: swap_op, .. } = rig.step(&mut swap, input) else { panic!("did not match") };
-    // The read ends while the atomic write is under way: it must wait and read again.
+    // The read finishes while the atomic write is in flight, so it must wait and read again.
     let stale = rig.io(read_op);
     assert!(matches!(rig.step(&mut read, stale), Step::Wait));
-    // So must a write that comes now.
+    // A write that arrives now must wait too.
     let mut late = rig.task(&mut at, &cdb16(0x8a, 0, 0, 1), &[6; 512], 0);
     assert!(matches!(rig.step(&mut late, Input::Start), Step::Wait));
     let input = rig.io(swap_op);
@@ -95,11 +95,11 @@ fn an_atomic_write_excludes_writes_and_reads_notice_it() {
     let input = rig.io(op);
     let Step::Done(reply) = rig.step(&mut read, input) else { panic!() };
     assert_eq!(Answer::from(reply).good(), vec![8; 1024]);
-    // Aborted while it holds its range: the range is free again.
+    // Aborting a task releases the range that it holds.
     let Step::Io { .. } = rig.step(&mut late, Input::Woken) else { panic!() };
     drop(late);
     rig.run(&mut at, &caw(0, 1), &[vec![8; 512], vec![9; 512]].concat(), 0).good();
-    // Afterwards reads are read once.
+    // Later reads are not repeated.
     rig.take_log();
     rig.run(&mut at, &cdb16(0x88, 0, 0, 2), b"", 1024).good();
     assert_eq!(rig.take_log().len(), 1);
@@ -122,7 +122,7 @@ fn verify_compares() {
     rig.run(&mut at, &cdb10(0x2f, 0x02, 0, 2), &[3; 512], 0).sense_is(5, 0x0e03);
     *rig.fail.borrow_mut() = Some(IoError::new(IoErrorKind::Medium));
     rig.run(&mut at, &cdb10(0x2f, 0, 0, 1), b"", 0).sense_is(3, 0x1100);
-    // Data that came for nothing are ignored.
+    // Unneeded data is ignored.
     rig.run(&mut at, &cdb10(0x2f, 0, 0, 1), &[9; 512], 0).good();
 }
 
@@ -214,26 +214,26 @@ fn write_same_patterns_zeroes_and_limits() {
     rig.run(&mut at, &cdb10(0x41, 0, 3, 5000), &pattern, 0).good();
     assert_eq!(rig.peek(3 * 512, 5000 * 512), pattern.repeat(5000));
     assert_eq!(rig.peek(5003 * 512, 512), vec![0; 512]);
-    // UNMAP with data that are not zeroes writes them.
+    // With the UNMAP bit and nonzero data, the data is written.
     rig.run(&mut at, &cdb16(0x93, 0x08, 0, 8), &pattern, 0).good();
     assert_eq!(rig.peek(0, 8 * 512), pattern.repeat(8));
     rig.take_log();
     rig.run(&mut at, &cdb16(0x93, 0x09, 0, 8), b"", 0).good();
     assert_eq!(rig.take_log(), ["WriteZeroes { offset: 0, len: 4096, unmap: true }"]);
-    // Zero blocks: WSNZ.
+    // A block count of zero is rejected because of WSNZ.
     rig.run(&mut at, &cdb16(0x93, 0, BLOCKS - 10, 0), &pattern, 0).sense_is(5, 0x2400);
     rig.run(&mut at, &cdb16(0x93, 0x10, 0, 1), &pattern, 0).sense_is(5, 0x2400);
     rig.run(&mut at, &cdb16(0x93, 0, 0, 1), &pattern[..256], 0).sense_is(5, 0x0e03);
     rig.run(&mut at, &cdb16(0x93, 0, 0, 1), &pattern.repeat(2), 0).sense_is(5, 0x0e03);
     rig.run(&mut at, &cdb16(0x93, 0, BLOCKS, 0), &pattern, 0).sense_is(5, 0x2100);
-    // A device that cannot write zeroes gets them as data.
+    // If the device does not support writing zeroes, they are written as ordinary data.
     *rig.fail.borrow_mut() = Some(IoErrorKind::Unsupported.into());
     rig.run(&mut at, &cdb16(0x93, 0, 3, 2), &[0; 512], 0).good();
     assert_eq!(rig.peek(3 * 512, 1024), vec![0; 1024]);
     let plain = Rig::plain();
     let mut at = plain.attach(1);
     plain.run(&mut at, &cdb16(0x93, 0x08, 0, 1), &[0; 512], 0).sense_is(5, 0x2400);
-    // Zero blocks: to the end.
+    // Here, a block count of zero means up to the end of the medium.
     plain.run(&mut at, &cdb16(0x93, 0, BLOCKS - 10, 0), &pattern, 0).good();
     assert_eq!(plain.peek((BLOCKS - 10) * 512, 5120), pattern.repeat(10));
     let big = Rig::sized(LuConfig::default(), 512 << 20);
@@ -252,7 +252,7 @@ fn caches() {
     *rig.fail.borrow_mut() = Some(IoErrorKind::Other.into());
     rig.run(&mut at, &cdb16(0x91, 0, 0, 0), b"", 0).sense_is(3, 0x0c00);
     rig.run(&mut at, &cdb16(0x91, 0, BLOCKS, 0), b"", 0).sense_is(5, 0x2100);
-    // IMMED: the status comes first, the error with the next command, marked as deferred.
+    // With IMMED, the status is returned first, and the next command reports the error as deferred.
     *rig.fail.borrow_mut() = Some(IoErrorKind::Other.into());
     rig.run(&mut at, &cdb10(0x35, 2, 0, 0), b"", 0).good();
     rig.run(&mut at, &[0x12, 0, 0, 0, 96, 0], b"", 96).good();
@@ -295,7 +295,7 @@ fn removable_media() {
     rig.run(&mut at, &load, b"", 0).good();
     rig.run(&mut at, &[0; 6], b"", 0).good();
     rig.run(&mut other, &[0; 6], b"", 0).sense_is(6, 0x2800);
-    // A power condition does not eject, nor does STOP alone.
+    // Neither a power condition nor STOP alone ejects the medium.
     rig.run(&mut at, &[0x1b, 0, 0, 0, 0x12, 0], b"", 0).good();
     rig.run(&mut at, &[0x1b, 0, 0, 0, 0, 0], b"", 0).good();
     rig.run(&mut at, &[0; 6], b"", 0).good();
@@ -373,10 +373,10 @@ fn sanitize_overwrites_everything() {
     let Step::Io { op, .. } = rig.step(&mut task, Input::Persisted(Ok(()))) else { panic!() };
     assert!(task.outlives_abort());
     let input = rig.io(op);
-    // It does not take all of the disk.
+    // The task pauses, so that it does not monopolize the disk.
     assert!(matches!(rig.step(&mut task, input), Step::Pause(at) if at == Mono::from_nanos(1 + 25_000_000)));
     let Step::Io { op, .. } = rig.step(&mut task, Input::Woken) else { panic!() };
-    // Meanwhile: who asks is told, with the progress; INQUIRY works.
+    // Meanwhile, other commands fail with sense data that includes the progress. INQUIRY still works.
     for cdb in [&[0; 6][..], &cdb10(0x28, 0, 0, 1), &[0x1b, 0, 0, 0, 0, 0], &cdb10(0x35, 0, 0, 0)] {
         rig.run(&mut other, cdb, b"", 512).sense_is(2, 0x041b);
     }
@@ -400,7 +400,7 @@ fn sanitize_overwrites_everything() {
             step => panic!("{step:?}"),
         };
     }
-    // Three passes, inverted between them: the pattern again.
+    // Three passes with inversion between them end with the original pattern.
     let block: Vec<u8> = b"abc".iter().copied().cycle().take(512).collect();
     assert_eq!(rig.peek(0, 8 << 20), block.repeat(BLOCKS as usize));
     assert_eq!(rig.take_log().iter().filter(|l| *l == "Flush").count(), 3);
@@ -443,18 +443,18 @@ fn sanitize_checks_its_list_and_its_failure_stays() {
     }
     rig.run(&mut at, &[0x48, 0x1f, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).good();
     let list = [1, 0, 0, 1, 9];
-    // Not a logical unit number: the bits beside it have a meaning here.
+    // This bit is not ignored as a SCSI-2 LUN field, because the adjacent bits have a meaning in this command.
     rig.run(&mut at, &overwrite(&list, 0x40), &list, 0).sense_is(5, 0x2400);
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
     rig.run(&mut at, &overwrite(&list, 0), &list, 0).sense_is(3, 0x0c00);
     rig.run(&mut at, &cdb10(0x28, 0, 0, 1), b"", 512).sense_is(3, 0x3103);
     rig.run(&mut at, &[0x48, 0x1f, 0, 0, 0, 0, 0, 0, 0, 0], b"", 0).sense_is(5, 0x2400);
-    // It is there after a restart.
+    // The failed state survives a restart.
     let again = Rig::plain();
     again.unit.restore(&rig.unit.durable_state()).unwrap();
     let mut at2 = again.attach_anyhow(1);
     again.run(&mut at2, &cdb10(0x28, 0, 0, 1), b"", 512).sense_is(3, 0x3103);
-    // AUSE lets it be left; doing it again ends it too, in the background with IMMED.
+    // With AUSE, the failure mode can be exited. Another sanitize also ends it, and runs in the background with IMMED.
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
     rig.run(&mut at, &overwrite(&list, 0xa0), &list, 0).good();
     rig.run(&mut at, &cdb10(0x28, 0, 0, 1), b"", 512).sense_is(3, 0x3103);

@@ -1,4 +1,4 @@
-//! A small engine for tests: runs one task after the other, or several interleaved by hand, on a memory device.
+//! A small test engine that runs tasks on a memory device, either sequentially or interleaved manually.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -41,7 +41,7 @@ impl Complete for Sink {
     }
 }
 
-/// A unit on a memory device, and what its tests share.
+/// A logical unit on a memory device, with the state that its tests share.
 pub(crate) struct Rig {
     pub(crate) unit: Arc<LogicalUnit>,
     pub(crate) device: MemoryDevice,
@@ -49,14 +49,14 @@ pub(crate) struct Rig {
     context: ChannelContext,
     pub(crate) inventory: TestInventory,
     pub(crate) wakes: Arc<AtomicUsize>,
-    /// What is injected into the next operation.
+    /// An error to inject into the next operation.
     pub(crate) fail: RefCell<Option<IoError>>,
     /// Operations that ran, as text.
     pub(crate) log: RefCell<Vec<String>>,
     pub(crate) persisted: RefCell<usize>,
 }
 
-/// A reply with its bytes joined.
+/// A reply whose data buffers are concatenated.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: Status,
@@ -77,7 +77,7 @@ impl From<Reply> for Answer {
 }
 
 impl Answer {
-    /// Key, and additional sense code with qualifier, of fixed sense data.
+    /// Returns the sense key, and the additional sense code with its qualifier, from fixed-format sense data.
     pub(crate) fn fixed(&self) -> (u8, u16) {
         assert_eq!(self.status, Status::CheckCondition, "{self:?}");
         assert_eq!(self.sense[0] & 0x7f, 0x70);
@@ -132,14 +132,14 @@ impl Rig {
         Rig::new(LuConfig::default())
     }
 
-    /// A nexus whose attach attention is cleared.
+    /// Attaches a nexus, and clears its initial unit attention.
     pub(crate) fn attach(&self, n: u64) -> ItNexusLun {
         let mut at = self.unit.attach(&nexus(n));
         self.run(&mut at, &[0, 0, 0, 0, 0, 0], b"", 0).sense_is(6, 0x2900);
         at
     }
 
-    /// A nexus whose attach attention is taken without a command, whatever is reserved.
+    /// Attaches a nexus, and clears its initial unit attention without a command, so that reservations do not matter.
     pub(crate) fn attach_quietly(&self, n: u64) -> ItNexusLun {
         let at = self.unit.attach(&nexus(n));
         if let Some(entry) = self.unit.lock().nexuses.get_mut(&NexusId(n)) {
@@ -148,7 +148,7 @@ impl Rig {
         at
     }
 
-    /// A nexus of a unit that may not be ready.
+    /// Attaches a nexus to a LUN that may not be ready.
     pub(crate) fn attach_anyhow(&self, n: u64) -> ItNexusLun {
         let mut at = self.unit.attach(&nexus(n));
         self.run(&mut at, &[3, 0, 0, 0, 18, 0], b"", 18).good();
@@ -158,7 +158,7 @@ impl Rig {
     pub(crate) fn command(cdb: &[u8], out: &[u8], expected_in: u32) -> Command {
         let mut data_out = Bufs::new();
         if !out.is_empty() {
-            // In two pieces, as they come from a network.
+            // Split the data in two, as it might arrive from the network.
             let half = out.len() / 2;
             for piece in [&out[..half], &out[half..]].into_iter().filter(|p| !p.is_empty()) {
                 data_out.push(Buf::copy_of(piece));
@@ -221,7 +221,7 @@ impl Rig {
         }
     }
 
-    /// Runs a task to its reply, and what it does afterwards to its end.
+    /// Runs a task until it replies, and then runs its background work to completion.
     pub(crate) fn finish(&self, task: &mut Task) -> Answer {
         let mut input = Input::Start;
         let mut reply = None;
@@ -253,7 +253,7 @@ impl Rig {
         answer
     }
 
-    /// What lies on the device.
+    /// Reads directly from the device.
     pub(crate) fn peek(&self, offset: u64, len: u32) -> Vec<u8> {
         match self.io(IoOp::Read { offset, len }) {
             Input::Io { bufs, .. } => bufs.iter().flat_map(|b| b.to_vec()).collect(),

@@ -1,4 +1,4 @@
-//! Reservations and access states as initiators meet them.
+//! Tests reservations and access states from the initiator's point of view.
 
 use super::*;
 use crate::alua::AccessState;
@@ -23,8 +23,7 @@ fn conflict(a: &Answer) {
     assert!(a.sense.is_empty() && a.data.is_empty());
 }
 
-/// Every command has its rows in the reservation table, and they say what its entry says: what passes by class passes by row.
-/// A reservation, or an atomic write, would be known to one of two nodes alone.
+/// Commands such as reservations and atomic writes are rejected, because only one of the two nodes would know about them.
 #[test]
 fn a_disk_that_two_nodes_serve_has_nothing_that_one_would_forget() {
     let rig = Rig::new(LuConfig { at_once: true, place: 1, ..LuConfig::default() });
@@ -35,13 +34,13 @@ fn a_disk_that_two_nodes_serve_has_nothing_that_one_would_forget() {
         let answer = rig.run(&mut at, &cdb, b"", 0);
         assert_eq!(answer.fixed().0, 5, "{opcode:#x}");
         assert!(matches!(answer.fixed().1, 0x2000 | 0x2400), "{opcode:#x}: {answer:02x?}");
-        // REPORT SUPPORTED OPERATION CODES has none of them either.
+        // REPORT SUPPORTED OPERATION CODES does not list them either.
         let all = rig.run(&mut at, &[0xa3, 0x0c, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0, 0], b"", 0xffff).good();
         assert!(all[4..].chunks(8).all(|command| command[0] != opcode), "{opcode:#x}");
     }
     let limits = rig.run(&mut at, &[0x12, 1, 0xb0, 0, 0xff, 0], b"", 255).good();
     assert_eq!((limits[5], &limits[44..]), (0, &[0; 20][..]), "COMPARE AND WRITE, and atomic writes");
-    // Both nodes call their first portal group 1; initiators see two.
+    // Each node numbers its first portal group 1, but initiators see two distinct groups.
     rig.unit.set_port_groups(&[1]);
     let groups = rig.run(&mut at, &[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 0xff, 0, 0, 0], b"", 255);
     let groups = if groups.status == Status::Good {
@@ -80,7 +79,7 @@ fn a_reservation_stops_others_at_once_and_its_end_lets_them_go() {
     let rig = Rig::plain();
     let (mut a, mut b) = (rig.attach(1), rig.attach(2));
     let (read, write) = (cdb10(0x28, 0, 0, 1), cdb10(0x2a, 0, 0, 1));
-    // The fast path of both classes is warm.
+    // Warm up the fast path for both reads and writes.
     for at in [&mut a, &mut b] {
         rig.run(at, &read, b"", 512).good();
         rig.run(at, &write, &[1; 512], 0).good();
@@ -113,7 +112,7 @@ fn attentions_come_in_the_order_of_the_architecture() {
     rig.run(&mut b, &prout(6, 0), &keys(0, 8, 0), 0).good();
     rig.run(&mut a, &prout(1, 6), &keys(7, 0, 0), 0).good();
     rig.run(&mut a, &prout(4, 1), &keys(7, 7, 0), 0).good();
-    // The type changed: b is told, but first what it asks for conflicts.
+    // The type change raises a unit attention for `b`, but the reservation conflict takes precedence.
     conflict(&rig.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0));
     rig.unit.reset(ResetKind::LogicalUnit);
     rig.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0).sense_is(6, 0x2903);
@@ -173,7 +172,7 @@ fn what_cannot_be_made_durable_has_never_been() {
     conflict(&rig.run(&mut a, &prout(2, 1), &keys(7, 0, 0), 0));
     rig.run(&mut a, &prout(0, 0), &keys(0, 7, 1), 0).good();
     rig.run(&mut a, &prout(1, 1), &keys(7, 0, 0), 0).good();
-    // A RELEASE that is not written has not let others write, not even for a moment.
+    // A RELEASE that fails to persist never allows others to write, even briefly.
     let mut b = rig.attach(2);
     let mut task = rig.task(&mut a, &prout(2, 1), &keys(7, 0, 0), 0);
     assert!(matches!(rig.step(&mut task, Input::Start), Step::Persist));
@@ -181,7 +180,7 @@ fn what_cannot_be_made_durable_has_never_been() {
     let Step::Done(reply) = rig.step(&mut task, failed()) else { panic!("must be done") };
     Answer::from(reply).sense_is(4, 0x4400);
     conflict(&rig.run(&mut b, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0));
-    // A repetition changes nothing, but finds that the medium may hold something else.
+    // Repeating the RESERVE changes nothing, but persists the state again because stable storage may hold something else.
     assert_eq!(*rig.persisted.borrow(), 2);
     for written in [3, 3] {
         rig.run(&mut a, &prout(1, 1), &keys(7, 0, 0), 0).good();
@@ -290,7 +289,7 @@ fn access_states_refuse_and_tell() {
         let report = rig.run(&mut a, &groups, b"", 64).good();
         assert_eq!((report.len(), report[4], report[16]), (28, state as u8, 0));
     }
-    // Back, by the initiator itself: others are told, it is not.
+    // If an initiator changes the state back itself, only the other initiators are notified.
     rig.unit.set_access_state(1, AccessState::Standby, true);
     let mut b = rig.attach_quietly(2);
     rig.run(&mut a, &TUR, b"", 0).sense_is(6, 0x2a06);
@@ -311,12 +310,12 @@ fn access_states_refuse_and_tell() {
     rig.run(&mut a, &set, &[0, 0, 0, 0, 0, 0, 0, 1], 0).sense_is(5, 0x2400);
 }
 
-/// Two threads: what begins after RESERVE was answered, and before RELEASE was sent, never passes.
+/// With two threads, a write that starts after RESERVE has completed and before RELEASE is sent never passes.
 #[test]
 fn no_write_slips_past_a_reservation_on_another_thread() {
     let rig = Rig::plain();
     let (unit, rounds) = (Arc::clone(&rig.unit), 300);
-    // Odd while the reservation is surely there.
+    // Odd while the reservation is definitely held.
     let phase = AtomicUsize::new(0);
     let over = std::sync::atomic::AtomicBool::new(false);
     let (mut holder, mut other) = (rig.attach(1), rig.attach(2));
@@ -342,9 +341,9 @@ fn no_write_slips_past_a_reservation_on_another_thread() {
         });
         let writer = threads.spawn(|| {
             let (mut passed, mut stopped) = (0, 0);
-            // Bounded, should the other thread fail.
+            // The loop is bounded in case the other thread fails.
             for _ in 0..20_000_000 {
-                // At least once, also where the other thread is through before this one begins.
+                // Run at least once, even if the other thread finishes before this one starts.
                 if over.load(Ordering::SeqCst) && passed + stopped > 0 {
                     break;
                 }

@@ -1,4 +1,5 @@
-//! The short way says what the long one says, and overtakes only what it may. Sessions that move.
+//! Tests that the fast path sends the same replies as the slow path, and overtakes commands only when allowed. Also tests moving
+//! sessions.
 
 use crate::common::*;
 
@@ -7,7 +8,7 @@ use iscsi::pdu::*;
 use iscsi::serial::Serial;
 use target_session::*;
 
-/// LUN 1 has a pattern, 2 zeroes, 3 lends where it may; all others decline.
+/// LUN 1 returns a pattern, LUN 2 returns zeroes, and LUN 3 lends pages if allowed. All other LUNs decline the fast path.
 #[derive(Default)]
 struct Quick {
     written: Vec<Vec<u8>>,
@@ -32,7 +33,7 @@ impl Units for Quick {
     }
 }
 
-/// Receives `bytes` in pieces, and sends nothing; true where it stopped for `bytes_max`.
+/// Receives `bytes` in pieces without sending anything. Returns true if it stopped because of `bytes_max`.
 fn receive(w: &mut World, conn: ConnId, units: &mut Quick, mut bytes: &[u8], bytes_max: usize) -> bool {
     while !bytes.is_empty() {
         let mut batch = w.m.take_rx(cx!(w), conn).unwrap();
@@ -102,7 +103,7 @@ fn only_plain_reads_and_writes_are_overtaken() {
         (|i| i.command(&[0x2a, 0, 0, 0, 0, 7, 0, 0, 1, 0], false, true, 512), 0),
         (|i| ScsiCommand { attribute: TaskAttribute::Ordered, ..i.read10(512) }, 0),
         (|i| i.command(&[0x1b, 0, 0, 0, 2, 0], false, false, 0), 0),
-        // It waits for the one behind it.
+        // This command waits for a missing CmdSN.
         (|i| ScsiCommand { cmd_sn: Serial(i.cmd_sn + 2), ..i.read10(512) }, 0),
     ];
     for (number, (first, at_once)) in firsts.into_iter().enumerate() {
@@ -240,7 +241,7 @@ fn a_session_stays_while_it_waits_for_its_initiator_or_is_to_end() {
         |w, i, _| drop(w.m.take_rx(cx!(w), i.conn)),
         |w, _, session| w.m.close_session(cx!(w), session, CloseHow::AsyncLogout { seconds: 5 }),
         |w, i, _| _ = i.tmf(w, iscsi::pdu::TmfFunction::LogicalUnitReset, Tag::RESERVED, 0),
-        // A login that is about to replace it.
+        // A login that is about to replace the session.
         |w, _, _| Ini::new(w).send_login(w, LoginStage::Operational, None, &text(&NAMES)),
     ];
     for (number, keep) in keepers.into_iter().enumerate() {

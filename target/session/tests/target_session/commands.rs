@@ -75,7 +75,7 @@ fn digests_both_ways() {
     let (task, ..) = w.executed();
     w.good(task, &pattern(1001), 1001);
     assert!(i.recv_data(&mut w).0 == pattern(1001));
-    // A header that was damaged on the way ends the connection; at level 0 the session.
+    // A corrupted header closes the connection, and at error recovery level 0 also the session.
     let read = i.read10(512);
     let mut bytes = wire(&Request::ScsiCommand(read), &[], &[], true, true);
     bytes[20] ^= 1;
@@ -173,7 +173,7 @@ fn byte_by_byte() {
 #[test]
 fn residuals() {
     let (mut w, mut i, _) = logged_in(&[]);
-    // (expected, brought, would transfer)
+    // Columns: expected length, bytes returned, the command's transfer length, residual.
     for (expected, n, transfer, residual) in [
         (4096, 512, 512, Residual::Underflow(3584)),
         (512, 512, 4096, Residual::Overflow(3584)),
@@ -196,7 +196,7 @@ fn residuals() {
         w.good(task, &[], transfer);
         assert_eq!(i.recv_scsi(&mut w).0.residual, residual);
     }
-    // More than expected is never sent.
+    // The target never sends more than the expected length.
     let read = i.read10(100);
     i.start(&mut w, read);
     let (task, ..) = w.executed();
@@ -239,7 +239,7 @@ fn wrong_data_numbers_are_not_accepted() {
         assert_eq!(w.executes(), 0, "{first} {second}");
         let (p, data) = i.recv_scsi(&mut w);
         assert_eq!((p.status, data[4], data[14], data[15]), (2, 0x0b, 0x47, 0x05));
-        // The session goes on.
+        // The session continues.
         let read = i.read10(512);
         i.start(&mut w, read);
         let (task, ..) = w.executed();
@@ -250,7 +250,7 @@ fn wrong_data_numbers_are_not_accepted() {
 
 #[test]
 fn data_that_was_not_agreed_fails_the_command() {
-    // Unsolicited although InitialR2T=Yes.
+    // Unsolicited data despite InitialR2T=Yes.
     let (mut w, mut i, _) = logged_in(&[("InitialR2T", "Yes"), ("FirstBurstLength", "1024")]);
     let mut write = i.write10(2048);
     write.final_ = false;
@@ -258,14 +258,14 @@ fn data_that_was_not_agreed_fails_the_command() {
     i.data_out(&mut w, write.itt, Tag::RESERVED, 0, 0, &pattern(2048), true);
     let (p, data) = i.recv_scsi(&mut w);
     assert_eq!((p.status, data[14], data[15]), (2, 0x0c, 0x0c));
-    // More immediate data than FirstBurstLength, or than the command takes.
+    // More immediate data than FirstBurstLength, or than the command expects.
     for (expected, n) in [(4096, 1025), (10, 11)] {
         let write = i.write10(expected);
         i.send(&mut w, &Request::ScsiCommand(write), &pattern(n));
         let (p, data) = i.recv_scsi(&mut w);
         assert_eq!((p.status, data[14], data[15]), (2, 0x0c, 0x0d));
     }
-    // Both directions; and more than any command may carry.
+    // A bidirectional command, and a command that exceeds the maximum transfer length.
     let both = i.command(&[0x53], true, true, 0);
     i.start(&mut w, both);
     assert_eq!(i.recv_scsi(&mut w).0.status, 2);
@@ -284,7 +284,7 @@ fn the_command_window() {
     w.good(task, &pattern(512), 512);
     i.recv_data(&mut w);
     assert_eq!(i.max_cmd_sn, i.cmd_sn + 127);
-    // Outside the window, and a duplicate: silence.
+    // A command outside the window and a duplicate are both ignored.
     let mut high = i.read10(512);
     high.cmd_sn = iscsi::serial::Serial(i.max_cmd_sn + 1);
     i.start(&mut w, high);
@@ -364,7 +364,7 @@ fn writes_wait_for_room() {
         asked += 1;
     }
     assert_eq!(asked, 4, "64 MiB are gathered at a time");
-    // Abort one of them: its room goes to the next.
+    // Aborting one write passes its buffer credit to the next.
     i.tmf(&mut w, iscsi::pdu::TmfFunction::AbortTask, tags[0], 100);
     let next = i.recv(&mut w).0;
     let done = i.recv(&mut w).0;

@@ -1,4 +1,4 @@
-//! Whatever comes from the network: nothing panics, nothing is held without bound, and in the end nothing is left.
+//! Sends arbitrary network input. Nothing may panic, memory use must stay bounded, and nothing may leak.
 
 use crate::common::*;
 
@@ -6,11 +6,11 @@ use iscsi::pdu::*;
 use proptest::prelude::*;
 use target_session::*;
 
-/// The most that one connection can make the machine hold here: a staging buffer, a login's text, one PDU, and the
-/// unsolicited data of the few commands that a test sends.
+/// The most memory that one connection can make the state machine hold in these tests: a staging buffer, a login's text, one PDU,
+/// and the unsolicited data of a few commands.
 const HELD_MAX: usize = 8 << 20;
 
-/// Plays an engine that finishes whatever it is asked for.
+/// Acts as an engine that completes every request.
 fn serve(w: &mut World) {
     for _ in 0..64 {
         let actions = std::mem::take(&mut w.actions);
@@ -50,7 +50,7 @@ fn attack(bytes: &[u8], chunk: usize, logged_in_first: bool, level: &str) {
         }
         assert!(w.m.held_bytes() < HELD_MAX, "{} bytes are held", w.m.held_bytes());
     }
-    // Another initiator is served as ever.
+    // Another initiator is still served normally.
     let mut other = Ini::new(&mut w);
     w.rx_chunk = usize::MAX;
     other.isid[5] = 0xee;
@@ -72,7 +72,7 @@ fn attack(bytes: &[u8], chunk: usize, logged_in_first: bool, level: &str) {
     assert_eq!(w.m.next_deadline(), base::Mono::NEVER);
 }
 
-/// A stream as an initiator could send it after its login.
+/// Returns a byte stream that an initiator could send after its login.
 fn valid_stream() -> Vec<u8> {
     let mut w = World::new();
     let mut i = Ini::new(&mut w);
@@ -163,7 +163,7 @@ fn valid_stream() -> Vec<u8> {
 fn the_valid_stream_is_valid() {
     let (mut w, i, s) = logged_in(&[("InitialR2T", "No")]);
     let all = valid_stream();
-    // Without the SNACKs, which level 0 does not have.
+    // Remove the SNACKs, which error recovery level 0 does not support.
     let mut at = 0;
     let mut kept = vec![];
     while at < all.len() {
@@ -206,7 +206,7 @@ proptest! {
             bhs[1] |= 0x80;
             bhs[4] = if opcode == 1 { ahs } else { 0 };
             set_data_len(&mut bhs, len as u32);
-            // Small tags and numbers near the right ones get further.
+            // Small tags and nearly correct sequence numbers get past the first checks.
             bhs[16..19].fill(0);
             bhs[24..27].fill(0);
             bhs[27] = 100 + bhs[27] % 8;

@@ -9,7 +9,7 @@ use target_session::*;
 
 use LoginStage::{FullFeature, Operational, Security};
 
-/// Logs in from the security stage with CHAP; the last response.
+/// Logs in with CHAP from the security stage, and returns the last response.
 fn chap(w: &mut World, i: &mut Ini, mut auth: InitiatorAuth, names: &[(&str, &str)]) -> LoginResponse {
     let mut out = TextWriter::new();
     out.pair("InitiatorName", INITIATOR);
@@ -29,7 +29,7 @@ fn chap(w: &mut World, i: &mut Ini, mut auth: InitiatorAuth, names: &[(&str, &st
             .collect();
         out = TextWriter::new();
         let progress = auth.step(&keys, &mut w.rng, &mut out).unwrap();
-        // The proof of the initiator goes out with T.
+        // The initiator sends its CHAP response with the T bit set.
         transit =
             (progress == Progress::Done || out.as_bytes().starts_with(b"CHAP_N")).then_some(FullFeature);
     }
@@ -49,7 +49,7 @@ fn status_in(w: &mut World, data: &[u8], stage: LoginStage) -> LoginStatus {
 
 const LIFE: &str = "mycluster/4/12/17";
 
-/// The admission is closed for [`LIFE`].
+/// Fences the incarnation [`LIFE`].
 fn close_admission(w: &World) {
     w.dir.0.borrow_mut().fenced = Box::new(|who| match &who.life {
         Some(life) if life.to_string() == LIFE => Err(Fenced::Life),
@@ -64,7 +64,7 @@ fn a_fenced_life_gets_no_session() {
     i.login(&mut w, &[(base::LIFE_KEY, LIFE)]);
     let id = w.session_up();
     assert_eq!(w.m.session(id).unwrap().life, Some(LIFE.parse().unwrap()));
-    // Fenced while its login is under way: in the first request or a later one, it makes no difference.
+    // The incarnation is fenced during its login. It makes no difference whether the first request or a later one names it.
     for first in [true, false] {
         w.dir.0.borrow_mut().fenced = Box::new(|_| Ok(()));
         let mut i = Ini::new(&mut w);
@@ -80,7 +80,7 @@ fn a_fenced_life_gets_no_session() {
         assert_eq!(answer, "X-dev.plinth.life=Fenced\0");
         assert!(w.closed(i.conn));
     }
-    // Others come in, also of the same node; a foreign initiator is told to try again.
+    // Other incarnations are admitted, even of the same node. A fenced third-party initiator is told to retry.
     let mut i = Ini::new(&mut w);
     i.isid[5] = 8;
     i.login(&mut w, &[(base::LIFE_KEY, "mycluster/4/13/0")]);
@@ -233,7 +233,7 @@ fn requests_that_are_none() {
     i.start(&mut w, c);
     let (pdu, _) = i.login_answer(&mut w);
     assert_eq!(pdu.status, LoginStatus::InvalidDuringLogin);
-    // A version that nobody speaks; a stage that is none; fields that change on the way.
+    // An unsupported version, an invalid stage, and fields that change during the login.
     let mut i = Ini::new(&mut w);
     let mut pdu = i.login_request(Operational, None, false);
     (pdu.version_min, pdu.version_max) = (1, 2);
@@ -272,7 +272,7 @@ fn too_slow_too_long_too_many() {
     let last =
         (0..70).map(|_| i.login_step(&mut w, Operational, None, &[]).0.status).find(|s| !s.is_success());
     assert_eq!(last, Some(LoginStatus::InitiatorError));
-    // Text without end.
+    // Text that never ends.
     let i = Ini::new(&mut w);
     for _ in 0..20 {
         if !w.closed(i.conn) {
@@ -305,7 +305,7 @@ fn too_slow_too_long_too_many() {
 fn long_text_both_ways() {
     let mut w = World::new();
     let mut i = Ini::new(&mut w);
-    // Unknown keys are answered one by one: 400 of them give an answer of more than 8192 bytes.
+    // Each unknown key gets its own reply, so 400 of them produce a response of more than 8192 bytes.
     let keys: Vec<String> = (0..400).map(|n| format!("X-com.example.key{n}")).collect();
     let mut data = text(&NAMES);
     for k in &keys {
@@ -375,7 +375,7 @@ fn authentication_cannot_be_gone_around() {
         assert_eq!(status_in(&mut w, data, stage), LoginStatus::AuthenticationFailure);
         w.assert_empty();
     }
-    // In the middle of CHAP, T is not granted.
+    // The target does not grant a stage transition in the middle of CHAP.
     let mut w = required();
     let mut i = Ini::new(&mut w);
     let mut data = names.clone();
@@ -422,7 +422,7 @@ fn discovery() {
     assert_eq!(ask(&mut i, &mut w, TARGET, Tag::RESERVED).1, all);
     assert_eq!(ask(&mut i, &mut w, "iqn.2001-04.com.example:no", Tag::RESERVED).1, "");
     assert_eq!(ask(&mut i, &mut w, "", Tag::RESERVED).1, "SendTargets=Reject\0");
-    // A long list comes in pieces.
+    // A long list is split across several PDUs.
     let portal = PortalAddress::Host("san.example.com".into(), 3260);
     w.dir.0.borrow_mut().listing = (0..500)
         .map(|n| TargetListing {
@@ -440,11 +440,11 @@ fn discovery() {
     }
     assert!(p.final_ && p.ttt.is_reserved() && pieces > 3);
     assert_eq!(list.matches("TargetAddress=san.example.com:3260,1\0").count(), 500);
-    // No commands here.
+    // A discovery session accepts no SCSI commands.
     let c = i.read10(512);
     i.start(&mut w, c);
     assert!(matches!(i.recv(&mut w).0, Response::Reject(_)) && w.closed(i.conn));
-    // In a normal session: the own target only.
+    // A normal session lists only its own target.
     let (mut w, mut i, _) = logged_in(&[]);
     assert_eq!(ask(&mut i, &mut w, "All", Tag::RESERVED).1, "SendTargets=Reject\0");
     assert_eq!(ask(&mut i, &mut w, "", Tag::RESERVED).1, all);
@@ -502,7 +502,7 @@ fn several_connections() {
     assert_eq!(w.m.session(s).unwrap().connections.len(), 2);
     let third = second(&mut w, &i, 2).login_step(&mut w, Operational, Some(FullFeature), &text(&NAMES)).0;
     assert_eq!(third.status, LoginStatus::TooManyConnections);
-    // Commands on both, in the order of CmdSN whatever the order of arrival.
+    // Commands on both connections run in CmdSN order, whatever their order of arrival.
     let first = i.read10(512);
     j.cmd_sn = i.cmd_sn;
     let mut late = j.write10(100);
@@ -519,7 +519,7 @@ fn several_connections() {
     w.good(t1, &pattern(512), 512);
     assert_eq!(j.recv_scsi(&mut w).0.itt, Tag(1000));
     i.recv_data(&mut w);
-    // A logout of one connection leaves the other.
+    // Logging out one connection leaves the other open.
     j.logout(&mut w, LogoutReason::CloseConnection, 1);
     let Response::Logout(p) = j.recv(&mut w).0 else { panic!() };
     assert_eq!(p.response, LogoutResponse::Success);
@@ -573,7 +573,7 @@ fn handover_to_the_thread_of_the_session() {
     let mut i = Ini::new(&mut a);
     i.login(&mut a, &[("MaxConnections", "4")]);
     let id = a.session_up();
-    // The second connection comes to the other thread, with its names in two pieces.
+    // The second connection arrives on the other thread, with its names split across two requests.
     let mut j = second(&mut b, &i, 1);
     let data = text(&NAMES);
     let pdu = j.login_request(Operational, None, true);

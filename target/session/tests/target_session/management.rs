@@ -1,4 +1,4 @@
-//! Task management, NOPs, asynchronous messages, and the ends of sessions.
+//! Tests task management, NOPs, asynchronous messages, and session termination.
 
 use crate::common::*;
 
@@ -36,7 +36,7 @@ fn abort_task() {
     w.turn();
     assert_eq!(i.recv_tmf(&mut w), (tmf, R::Complete));
     assert!(i.silent(&w), "no response for the aborted command");
-    // One that still gathers data is gone at once; its data is dropped.
+    // A task that is still receiving data is aborted immediately, and its data is dropped.
     let write = i.write10(512);
     i.start(&mut w, write);
     let r = i.recv_r2t(&mut w);
@@ -44,7 +44,7 @@ fn abort_task() {
     assert_eq!(i.recv_tmf(&mut w).1, R::Complete);
     i.data_out(&mut w, write.itt, r.ttt, 0, 0, &pattern(512), true);
     assert!(i.silent(&w) && w.executes() == 0);
-    // One that ended meanwhile; one that never was; one that is still to come.
+    // Abort a task that completes meanwhile, a task that never existed, and a task that has not arrived yet.
     let read = i.read10(512);
     i.start(&mut w, read);
     let (task, ..) = w.executed();
@@ -73,7 +73,7 @@ fn a_cut_session_waits_for_its_tasks_and_not_for_its_peer() {
     let (task, ..) = w.executed();
     let write = i.write10(512);
     i.start(&mut w, write);
-    // The peer reads nothing any more.
+    // The peer stops reading.
     w.tx_chunk = 0;
     w.m.close_session(cx!(w), s, CloseHow::Cut);
     w.turn();
@@ -138,7 +138,7 @@ fn functions_that_are_refused() {
     w.m.tmf_done(cx!(w), tmf, TmfResponse::LunDoesNotExist);
     w.turn();
     assert_eq!(i.recv_tmf(&mut w).1, R::NoLun);
-    // They are bounded.
+    // The number of pending task management functions is limited.
     for _ in 0..16 {
         i.tmf(&mut w, F::LogicalUnitReset, Tag::RESERVED, 0);
     }
@@ -209,7 +209,7 @@ fn nops() {
     let (Response::NopIn(p), data) = i.recv(&mut w) else { panic!() };
     assert_eq!((p.itt, p.ttt, &data[..]), (Tag(9), Tag::RESERVED, &b"are you there"[..]));
     assert_eq!(i.exp_cmd_sn, i.cmd_sn);
-    // The target asks after 5 seconds of silence; answers keep the connection.
+    // The target pings after 5 seconds of silence, and replies keep the connection open.
     for _ in 0..3 {
         w.wait(5);
         let (Response::NopIn(p), _) = i.recv(&mut w) else { panic!() };
@@ -297,7 +297,7 @@ fn unknown_and_malformed_pdus() {
     let (Response::Reject(p), header) = i.recv(&mut w) else { panic!() };
     assert_eq!((p.reason, &header[..]), (RejectReason::CommandNotSupported, &bytes[..]));
     assert_eq!(w.m.session(s).unwrap().stats.format_errors, 1);
-    // The wrong direction; a login; a SNACK at level 0; a format error.
+    // A PDU in the wrong direction, a login, a SNACK at level 0, and a format error.
     for bytes in [[0x21, 0x80], [0x43, 0x87], [0x10, 0x80], [0x01, 0x87]] {
         let (mut w, mut i, _) = logged_in(&[]);
         let mut bhs = [0u8; 48];
@@ -323,7 +323,7 @@ fn idle_connections_hold_little() {
         let mut i = Ini::new(&mut w);
         i.isid[5] = n;
         i.login(&mut w, &[]);
-        // A burst of large writes, then quiet.
+        // A burst of large writes, followed by idleness.
         for _ in 0..4 {
             let write = i.write10(200_000);
             i.send(&mut w, &Request::ScsiCommand(write), &pattern(60_000));

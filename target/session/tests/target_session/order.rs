@@ -7,13 +7,13 @@ use iscsi::pdu::{Request, ScsiCommand, Tag, TmfFunction};
 use scsi::{DataIn, Reply, Status};
 use target_session::{Action, Cx, MachineConfig, TaskId};
 
-/// Sends a command that `begun` knows by `mark`.
+/// Sends a command that `begun` identifies by `mark`.
 fn send(w: &mut World, i: &mut Ini, mark: u8, attribute: TaskAttribute, lun: u64) -> Tag {
     let pdu = ScsiCommand { attribute, lun: lun << 48, ..i.command(&[0, mark], false, false, 0) };
     i.start(w, pdu)
 }
 
-/// Those that began since the last call have to be `marks`.
+/// Asserts that exactly the commands `marks` have started since the last call, and returns their tasks.
 #[track_caller]
 fn begun<const N: usize>(w: &mut World, marks: [u8; N]) -> [TaskId; N] {
     w.wait(0);

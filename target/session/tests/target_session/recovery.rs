@@ -60,7 +60,7 @@ fn data_and_status_again() {
     assert!(all == pattern(50_000));
     assert_eq!(last.sn.stat_sn.0, before);
     let seen = i.exp_stat_sn;
-    // Not acknowledged: ExpStatSN stays.
+    // Leave the status unacknowledged by not advancing ExpStatSN.
     i.exp_stat_sn = before;
     let ask = snack(&i, SnackType::DataOrR2t, read.itt, 2, 3);
     i.send(&mut w, &ask, &[]);
@@ -75,7 +75,7 @@ fn data_and_status_again() {
     let (Response::DataIn(p), data) = i.recv(&mut w) else { panic!() };
     assert_eq!((p.data_sn, p.status, p.sn.stat_sn.0), (last.data_sn, Some(0), before));
     assert!(data == pattern(50_000)[p.offset as usize..]);
-    // Numbers that never were.
+    // SNACKs for sequence numbers that were never sent.
     for ask in [
         snack(&i, SnackType::Status, Tag::RESERVED, seen + 5, 1),
         snack(&i, SnackType::DataOrR2t, read.itt, 0, 100),
@@ -91,7 +91,7 @@ fn data_and_status_again() {
         let Response::Reject(p) = i.recv(&mut w).0 else { panic!() };
         assert_eq!(p.reason, RejectReason::SnackReject);
     }
-    // Once acknowledged it is gone.
+    // Acknowledged data can no longer be requested.
     i.exp_stat_sn = seen;
     let mut ping = i.nop(Tag::RESERVED.0);
     ping.exp_stat_sn = Serial(seen);
@@ -135,7 +135,7 @@ fn damaged_data_is_asked_for_again() {
     assert_eq!((p.reason, &header[..]), (RejectReason::DataDigestError, &bytes[..48]));
     let r = i.recv_r2t(&mut w);
     assert_eq!((r.r2t_sn.0, r.offset, r.desired_len), (1, 4000, 8000));
-    // An R2T that is lost is sent again on demand, and what stays away is asked for again after a while.
+    // A lost R2T is resent on request, and missing data is requested again after a timeout.
     let ask = snack(&i, SnackType::DataOrR2t, write.itt, 1, 1);
     i.send(&mut w, &ask, &[]);
     assert_eq!(i.recv_r2t(&mut w), r);
@@ -183,7 +183,7 @@ fn second(w: &mut World, i: &Ini, cid: u16) -> Ini {
 #[test]
 fn tasks_go_on_on_another_connection() {
     let (mut w, mut i, s) = at_level("2");
-    // One that runs, one whose reply is not acknowledged, one that gathers data.
+    // Start three tasks: one is running, one has an unacknowledged reply, and one is receiving data.
     let running = i.read10(512);
     i.start(&mut w, running);
     let (task, ..) = w.executed();
@@ -197,7 +197,7 @@ fn tasks_go_on_on_another_connection() {
     w.m.conn_failed(cx!(w), i.conn);
     w.turn();
     assert!(w.closed(i.conn) && !w.session_down(), "the session waits");
-    // The running one ends while there is no connection.
+    // The running task completes while there is no connection.
     w.good(task, &pattern(512), 512);
     let mut j = second(&mut w, &i, 1);
     j.logout(&mut w, LogoutReason::RemoveForRecovery, 0);

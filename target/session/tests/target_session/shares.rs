@@ -1,4 +1,4 @@
-//! What one initiator may have, and what the others get all the same.
+//! Tests the resource limits of one initiator, and that other initiators are still served.
 
 use crate::common::*;
 
@@ -17,7 +17,7 @@ fn connect(w: &mut World, ip: &str) -> Result<ConnId, Refused> {
     Ok(id)
 }
 
-/// An initiator of that address and number.
+/// Connects an initiator from `ip`, with `number` in its ISID.
 fn initiator(w: &mut World, ip: &str, number: u8) -> Ini {
     Ini { conn: connect(w, ip).unwrap(), isid: [0x80, 0, 0, 1, 0, number], ..Ini::unconnected() }
 }
@@ -58,7 +58,7 @@ fn discovery_sessions_without_end_are_strangers() {
     assert!(w.closed(curious[0]) && !w.closed(curious[1]));
 }
 
-/// Room for two writes of 16 MiB, and an initiator that takes all of it.
+/// Sets up buffer space for two 16 MiB writes, and an initiator that takes all of it.
 fn crowded() -> (World, Ini, SessionId) {
     let limits = MachineConfig { write_bytes_max: 32 << 20, ..MachineConfig::default() };
     let mut w = World::with(Dir::new(), limits);
@@ -82,7 +82,7 @@ fn who_has_the_least_room_is_served_first() {
     let write = b.write10(512);
     b.start(&mut w, write);
     assert!(b.silent(&w));
-    // The first command ends, and its room goes to the other session, though the first one asked before.
+    // When the first command ends, its buffer space goes to the other session, although the first session asked earlier.
     a.tmf(&mut w, iscsi::pdu::TmfFunction::AbortTask, Tag(1), 100);
     assert_eq!(b.recv_r2t(&mut w).desired_len, 512);
 }

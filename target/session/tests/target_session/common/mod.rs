@@ -1,4 +1,4 @@
-//! A test initiator and a virtual link: bytes between a [`Machine`] and hands that play the engine.
+//! A test initiator, and a simulated link that moves bytes to and from a [`Machine`] in place of the engine.
 #![allow(
     dead_code,
     missing_docs,
@@ -26,7 +26,7 @@ use target_session::*;
 pub const INITIATOR: &str = "iqn.2004-10.com.example:initiator";
 pub const TARGET: &str = "iqn.2001-04.com.example:disk";
 
-/// Whom the storage refuses.
+/// Decides which initiators the target rejects as fenced.
 type Refuses = Box<dyn Fn(&Who) -> Result<(), Fenced>>;
 
 pub struct DirState {
@@ -114,9 +114,9 @@ impl Directory for Dir {
 
 #[derive(Default)]
 pub struct Wire {
-    /// From the target.
+    /// Bytes from the target.
     pub inbox: Vec<u8>,
-    /// To the target, while it does not read.
+    /// Bytes for the target that it has not read yet.
     pub outbox: Vec<u8>,
     pub closed: bool,
 }
@@ -129,9 +129,9 @@ pub struct World {
     pub now: Mono,
     pub actions: Vec<Action>,
     pub wires: HashMap<ConnId, Wire>,
-    /// Bytes of one receive at most.
+    /// The maximum number of bytes per receive.
     pub rx_chunk: usize,
-    /// Bytes of one send at most; 0: the socket takes nothing.
+    /// The maximum number of bytes per send. With 0, the socket accepts nothing.
     pub tx_chunk: usize,
     pub used_direct: usize,
 }
@@ -221,7 +221,7 @@ impl World {
         }
     }
 
-    /// Plays the engine until nothing is left to do.
+    /// Acts as the engine until nothing is left to do.
     pub fn turn(&mut self) {
         loop {
             let ids: Vec<ConnId> = self.wires.keys().copied().collect();
@@ -258,7 +258,7 @@ impl World {
         self.wires[&id].closed
     }
 
-    /// The one command that is to be executed.
+    /// Takes the next command that the state machine wants executed.
     pub fn executed(&mut self) -> (TaskId, u64, scsi::Command) {
         let at = self.actions.iter().position(|a| matches!(a, Action::Execute { .. })).expect("a command");
         match self.actions.remove(at) {
@@ -301,7 +301,7 @@ impl World {
         self.action(|a| matches!(a, Action::SessionDown { .. })).is_some()
     }
 
-    /// Everything is gone and nothing leaked.
+    /// Asserts that all sessions and connections are closed, and that nothing has leaked.
     pub fn assert_empty(&mut self) {
         assert_eq!(self.m.sessions().count(), 0);
         assert!(self.dir.0.borrow().sessions.is_empty());
@@ -331,7 +331,7 @@ pub fn text(pairs: &[(&str, &str)]) -> Vec<u8> {
 pub const NAMES: [(&str, &str); 3] =
     [("InitiatorName", INITIATOR), ("TargetName", TARGET), ("SessionType", "Normal")];
 
-/// A PDU as it travels.
+/// Encodes a PDU for the wire.
 pub fn wire(request: &Request, ahs: &[u8], data: &[u8], header_digest: bool, data_digest: bool) -> Vec<u8> {
     let mut bhs = [0; BHS_LEN];
     request.encode(&mut bhs);
@@ -400,7 +400,7 @@ impl Ini {
         w.send(self.conn, &wire(&pdu, &[], data, false, false));
     }
 
-    /// A Login Request and its response.
+    /// Sends a Login Request, and returns its response.
     pub fn login_step(
         &mut self,
         w: &mut World,
@@ -421,14 +421,14 @@ impl Ini {
         (pdu, String::from_utf8(data).unwrap())
     }
 
-    /// A whole login without authentication, in one request.
+    /// Performs a complete login without authentication, in one request.
     pub fn login(&mut self, w: &mut World, extra: &[(&str, &str)]) -> String {
         let mut data = text(&NAMES);
         data.extend(text(extra));
         let (pdu, answer) = self.login_step(w, LoginStage::Operational, Some(LoginStage::FullFeature), &data);
         assert_eq!(pdu.status, LoginStatus::Success);
         if pdu.transit.is_none() {
-            // The target has proposed something: take it.
+            // Accept the target's proposals.
             let proposals: Vec<(&str, &str)> = answer
                 .split('\0')
                 .filter_map(|p| p.split_once('='))
@@ -579,7 +579,7 @@ impl Ini {
         }
     }
 
-    /// Data-In until the status; the data and the last PDU.
+    /// Receives Data-In PDUs up to the status, and returns the data and the last PDU.
     pub fn recv_data(&mut self, w: &mut World) -> (Vec<u8>, DataIn) {
         let mut all = vec![];
         for n in 0.. {
