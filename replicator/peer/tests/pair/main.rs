@@ -2,11 +2,11 @@
 //! lag and break, power failures, concurrent administrator actions, and a hostile peer.
 //!
 //! The table lists the invariants and what checks them. A capitalized name is a [`check::Check`] of this simulation. Each check
-//! has a mutation in [`mutation`], and a test confirms that the check detects it.
+//! except `Words` and `Bounds` has a mutation in [`mutation`], and a test confirms that the check detects it.
 //!
 //! | | invariant | checked by |
 //! |---|---|---|
-//! | 1 | with protocol C, losing one node loses no completed write | `OnBoth` at each completion, `OneDisk` at each read and at the end |
+//! | 1 | protocol C writes survive the loss of one node | `OnBoth` at each completion, `OneDisk` at each read and at the end |
 //! | 2 | flushed and FUA writes survive a power failure on both nodes | `Durable`, after blackouts |
 //! | 3 | a replica always holds a prefix of the epochs | `InOrder`, when a replica loses power |
 //! | 4 | users of two primaries see one disk, block by block | `OneDisk` |
@@ -20,7 +20,7 @@
 //! | 12 | diverged data is not merged silently | `Split` |
 //! | 13 | lost or duplicated state packets do no harm | `AtRest`, with link breaks at any packet and duplicated states |
 //! | 14 | a disconnected node completes nothing before its peer is fenced | `Alone` |
-//! | 15 | a handler that crashes, hangs or succeeds too late is safe | replicator/engine, test `fencing` |
+//! | 15 | a handler that crashes, hangs or succeeds too late is safe | replicator/engine, the fence handler tests |
 //! | 16 | a link that breaks at any step leaves no node stuck | `AtRest`, with flaps |
 //! | 17 | an error on one disk loses no write and corrupts no read | `NoError`, `OnBoth`, `OneDisk` |
 //! | 18 | discarded and zeroed ranges read the same on both nodes | `OnBoth`, `OneDisk` and `Same`, with discards |
@@ -28,7 +28,7 @@
 //! | 20 | a verify finds differing blocks, but none that are being written | `Verified` |
 //! | 21 | a digest covers the bytes that are sent | replicator/engine, module `stream`; a packet owns its data |
 //! | 22 | memory is bounded | `Bounds`, test `a_peer_that_asks_without_end_has_to_wait` |
-//! | 23 | no peer can cause a panic or a write outside the data area | `Bounds`, module `hostile`; fuzz targets `drbd-packets`, `drbd-bitmaps` and `replica` |
+//! | 23 | no peer causes a panic or a write outside the data | `Bounds`, `hostile`; fuzzers `drbd-packets`, `drbd-bitmaps`, `replica` |
 //! | 24 | all of these hold with older peers | one seed in seven uses version 95, and one uses 100 (`Words`); handshake tests |
 //!
 //! `SEED=7 TRACE=1 cargo test -p plinth-replicator-peer --test pair` traces one seed.
