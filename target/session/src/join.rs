@@ -174,6 +174,11 @@ impl Machine {
         let login = conn.login_mut();
         login.waits = false;
         let (kind, joins) = (login.negotiator.session_type(), login.joins);
+        // The first request selected the accounts, so a later one must not turn a target's login into a discovery session.
+        if kind == SessionType::Discovery && login.target.is_some() {
+            let why = "SessionType=Discovery must be in the first login request";
+            return self.refuse(cx, id, LoginStatus::InitiatorError, why);
+        }
         if let Some(who) = &mut login.who {
             who.life.clone_from(&login.negotiator.declared().life);
             if let Err(fenced) = cx.directory.admit(who) {

@@ -92,6 +92,21 @@ fn a_fenced_life_gets_no_session() {
 }
 
 #[test]
+fn late_session_type_does_not_bypass_discovery_chap() {
+    let mut w = World::new();
+    w.dir.0.borrow_mut().discovery.incoming = vec![account("joe", "secret")];
+    let mut i = Ini::new(&mut w);
+    let names = text(&[("InitiatorName", INITIATOR), ("TargetName", TARGET)]);
+    assert!(i.login_step(&mut w, Operational, None, &names).0.status.is_success());
+    let late = text(&[("SessionType", "Discovery")]);
+    assert_eq!(
+        i.login_step(&mut w, Operational, Some(FullFeature), &late).0.status,
+        LoginStatus::InitiatorError
+    );
+    assert!(w.closed(i.conn));
+}
+
+#[test]
 fn a_login_is_judged_by_what_holds_at_its_end() {
     type Change = fn(&mut World);
     let changes: [(Change, LoginStatus); 4] = [
