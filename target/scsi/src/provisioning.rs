@@ -225,7 +225,8 @@ impl Cover {
             Fill::Nothing => IoOp::Discard { offset: piece.start, len },
             Fill::Zeroes { unmap } => IoOp::WriteZeroes { offset: piece.start, len, unmap: *unmap },
             Fill::Pattern(pattern) => {
-                if bufs.is_empty() {
+                if crate::rw::total(&bufs) < len {
+                    bufs.clear();
                     let mut b = call.cx.pool.get(len as usize);
                     b.chunks_mut(pattern.len()).for_each(|c| c.copy_from_slice(&pattern[..c.len()]));
                     bufs.push(b);

@@ -189,6 +189,16 @@ fn unmapped_blocks_read_as_zeroes_and_are_holes() {
 }
 
 #[test]
+fn unmap_zeroes_ranges_of_different_lengths_if_the_device_cannot() {
+    let rig = thin();
+    let mut at = rig.attach(1);
+    fill(&rig, &mut at, 0, 64, 1);
+    *rig.fail.borrow_mut() = Some(IoErrorKind::Unsupported.into());
+    run_unmap(&rig, &mut at, &unmap_list(&[(0, 1), (8, 16), (32, 1)])).good();
+    assert_eq!(rig.peek(8 * 512, 16 * 512), vec![0; 16 * 512]);
+}
+
+#[test]
 fn unmap_refuses() {
     let rig = thin();
     let mut at = rig.attach(1);
