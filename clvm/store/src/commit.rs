@@ -129,7 +129,12 @@ pub fn commit_group(
     for at in joined {
         mark(looked, at, true, &mut remarks);
     }
-    remarks.extend(free(looked, &left(Some(next)))?);
+    // The change is committed, so the caller must apply it even if the PVs that left cannot be wiped.
+    match free(looked, &left(Some(next))) {
+        Ok(warnings) => remarks.extend(warnings),
+        Err(error) => remarks
+            .push(format!("Cannot wipe the metadata of a removed PV: {error}. Use pvremove to wipe it.")),
+    }
     Ok(remarks)
 }
 
@@ -316,6 +321,40 @@ mod tests {
 
     use super::*;
     use crate::tests::{Disks, text};
+
+    struct Failed;
+
+    impl Device for Failed {
+        fn name(&self) -> &str {
+            "failed"
+        }
+        fn size_bytes(&self) -> u64 {
+            16 << 20
+        }
+        fn read(&self, _: u64, _: &mut [u8]) -> io::Result<()> {
+            self.flush()
+        }
+        fn write(&self, _: u64, _: &[u8]) -> io::Result<()> {
+            self.flush()
+        }
+        fn flush(&self) -> io::Result<()> {
+            Err(io::Error::other("the disk has failed"))
+        }
+    }
+
+    #[test]
+    fn commit_succeeds_with_a_warning_if_the_removed_pv_cannot_be_wiped() {
+        let disks = Disks::new(&[16, 16]);
+        let pvs = disks.pvs();
+        let group = disks.group_of("vgx", &pvs);
+        let next = reduce_group(&group, &pvs[0].device).unwrap();
+        let mut looked = disks.look();
+        looked.devices[0] = std::sync::Arc::new(Failed);
+        let warnings =
+            commit(&looked, &Change { uuid: group.uuid, from: group.seqno, text: &text(&next) }).unwrap();
+        assert!(warnings.iter().any(|warning| warning.contains("pvremove")), "{warnings:?}");
+        assert_eq!(disks.look().group(group.uuid).unwrap().group.seqno, next.seqno);
+    }
 
     #[test]
     fn pvs_join_and_leave_and_the_group_goes() {
