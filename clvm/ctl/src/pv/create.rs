@@ -54,12 +54,14 @@ impl Wish {
             let known =
                 known.ok_or_else(|| Fail::failed(format!("Can't find uuid {uuid} in backup file {file}")))?;
             // Keep the extents at their original offset.
-            plan = Plan {
-                alignment: 512,
-                alignment_offset: 0,
-                metadata_bytes: known.pe_start * 512 - 4096,
-                ..plan
-            };
+            let metadata_bytes = known.pe_start.checked_mul(512).and_then(|bytes| bytes.checked_sub(4096));
+            let metadata_bytes = metadata_bytes.ok_or_else(|| {
+                Fail::failed(format!(
+                    "Invalid pe_start {} in {file}: expected at least 8 sectors",
+                    known.pe_start
+                ))
+            })?;
+            plan = Plan { alignment: 512, alignment_offset: 0, metadata_bytes, ..plan };
         }
         Ok(Wish { plan, bytes: bytes("setphysicalvolumesize", 'm'), uuid })
     }
