@@ -1,8 +1,7 @@
-//! The fence agents' API (ClusterLabs, FenceAgentAPI): what a program gets on its standard input, what its exit code means,
-//! and what it says about itself.
+//! The fence agent API (ClusterLabs, FenceAgentAPI): an agent's standard input, the meaning of its exit code, and its metadata.
 //!
-//! A fence agent gets `key=value` lines and nothing else decides what it does; a value with a line end in it would be a
-//! command of somebody else's, and is refused.
+//! A fence agent is controlled entirely by `key=value` lines. A value that contains a newline could inject a command, so it is
+//! rejected.
 
 use std::str::FromStr;
 
@@ -11,27 +10,27 @@ use roxmltree::Node;
 use crate::xml::{is_name, named, open};
 use crate::{Parameters, Problem};
 
-/// Bytes of what an agent gets.
+/// The maximum size of an agent's input.
 const INPUT_BYTES_MAX: usize = 64 * 1024;
 
-/// What an agent is asked to do.
+/// The action that an agent is asked to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Action {
-    /// Make the node harmless.
+    /// Fence the node.
     Off,
-    /// Let it in again.
+    /// Unfence the node.
     On,
-    /// Off, then on; done when the first part is.
+    /// Off, then on. The action succeeds if the off step does.
     Reboot,
-    /// Whether the node's power or access is on.
+    /// Report whether the node's power or storage access is on.
     Status,
-    /// Whether the device can be reached.
+    /// Check that the device is reachable.
     Monitor,
-    /// The ports of the device.
+    /// List the device's ports.
     List,
-    /// What it says about itself.
+    /// Print the agent's metadata.
     Metadata,
-    /// Whether its parameters make sense.
+    /// Validate the parameters.
     ValidateAll,
 }
 
@@ -55,7 +54,7 @@ impl std::fmt::Display for Action {
     }
 }
 
-/// No action of that name.
+/// The error for an unknown action name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is no action; off, on, reboot, status, monitor, list, metadata and validate-all are")]
 pub struct NoAction(pub String);
@@ -63,7 +62,7 @@ pub struct NoAction(pub String);
 impl FromStr for Action {
     type Err = NoAction;
 
-    /// In any case, as agents take it.
+    /// Ignores case, as fence agents do.
     fn from_str(word: &str) -> Result<Self, NoAction> {
         let action =
             Self::ALL.iter().find(|(_, name)| name.eq_ignore_ascii_case(word)).map(|(action, _)| *action);
@@ -71,22 +70,22 @@ impl FromStr for Action {
     }
 }
 
-/// Something that cannot be told to an agent.
+/// Why parameters cannot be passed to an agent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadInput {
-    /// Not a name that an attribute of cluster.conf has.
+    /// The name is not a valid cluster.conf attribute name.
     #[error("{0:?} is no name of a parameter")]
     Name(String),
-    /// It would be more than one line.
+    /// The value of this parameter contains a newline or another control character.
     #[error("the value of {0} has line ends or control characters in it")]
     Value(String),
-    /// More than any agent needs.
+    /// The input exceeds the size limit.
     #[error("there are more than {INPUT_BYTES_MAX} bytes of parameters")]
     Long,
 }
 
-/// What the agent gets on its standard input. `action` is the only one that counts, whatever `parameters` say; `node`, the
-/// victim's name, is the `nodename` where they have none, as with fenced.
+/// Builds the agent's standard input. `action` overrides any action in `parameters`. As in fenced, the victim's name `node` is
+/// passed as `nodename` unless `parameters` sets that.
 pub fn input(parameters: &Parameters, action: Action, node: &str) -> Result<String, BadInput> {
     let action = action.to_string();
     let own = parameters.iter().map(|(name, value)| (name.as_str(), value.as_str()));
@@ -105,7 +104,7 @@ pub fn input(parameters: &Parameters, action: Action, node: &str) -> Result<Stri
     if out.len() > INPUT_BYTES_MAX { Err(BadInput::Long) } else { Ok(out) }
 }
 
-/// Reads what an agent gets: comments and lines without `=` are passed over, the last of several counts.
+/// Parses an agent's input. Skips comments and lines without `=`. If a key is repeated, the last value wins.
 pub fn read_input(text: &str) -> Result<Parameters, BadInput> {
     if text.len() > INPUT_BYTES_MAX {
         return Err(BadInput::Long);
@@ -115,18 +114,18 @@ pub fn read_input(text: &str) -> Result<Parameters, BadInput> {
     Ok(pairs.map(|(name, value)| (name.trim_end().to_owned(), value.to_owned())).collect())
 }
 
-/// What an agent's end means.
+/// The result of running an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It did what it was asked; for `status`: the node is on.
+    /// The action succeeded. For `status`, the node is on.
     Done,
-    /// `status` and `monitor`: the device answers, and the node is off.
+    /// For `status` and `monitor`: the device responds, and the node is off.
     Off,
-    /// Anything else. The node may be running.
+    /// Any other result. The node may still be running.
     Failed,
 }
 
-/// The meaning of an exit code; none where the agent was killed or took too long.
+/// Interprets an exit code. `code` is `None` if the agent was killed or timed out.
 pub fn outcome(action: Action, code: Option<i32>) -> Outcome {
     match (action, code) {
         (_, Some(0)) => Outcome::Done,
@@ -135,7 +134,7 @@ pub fn outcome(action: Action, code: Option<i32>) -> Outcome {
     }
 }
 
-/// What an agent said, or anybody else whom nothing is known of: on one line, without what a terminal obeys.
+/// Sanitizes an agent's output or other untrusted text: joins it into one line and removes terminal control sequences.
 pub fn plain(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut letters = text.trim().chars().peekable();
@@ -144,70 +143,70 @@ pub fn plain(text: &str) -> String {
             '\n' if out.ends_with("; ") || out.is_empty() => {}
             '\n' => out.push_str("; "),
             '\t' => out.push(' '),
-            // Colours and the like: all up to their last letter (ECMA-48 5.4).
+            // Skip a control sequence, such as a colour code, up to and including its final byte (ECMA-48 5.4).
             '\u{1b}' if letters.next_if_eq(&'[').is_some() => {
                 while letters.next_if(|c| (' '..='?').contains(c)).is_some() {}
                 letters.next_if(|c| ('@'..='~').contains(c));
             }
-            // Of the others, those that turn the direction of writing.
+            // Drop the characters that change the text direction.
             '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {}
             c if c.is_control() => {}
             c => out.push(c),
         }
     }
-    // Blanks may have stood beside what was left out.
+    // Removing characters may have left leading or trailing spaces.
     out.trim().to_owned()
 }
 
-/// What an agent says about itself.
+/// An agent's description of itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metadata {
-    /// Its name.
+    /// The agent's name.
     pub name: String,
-    /// In one line.
+    /// The one-line description.
     pub short: String,
-    /// At length.
+    /// The long description.
     pub long: String,
-    /// What it can be told.
+    /// The parameters that the agent accepts.
     pub parameters: Vec<Parameter>,
-    /// What it can do.
+    /// The actions that the agent supports.
     pub actions: Vec<AgentAction>,
 }
 
 /// A parameter of an agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Parameter {
-    /// Its name.
+    /// The parameter's name.
     pub name: String,
-    /// Whether the agent does nothing without it.
+    /// Whether the parameter is mandatory.
     pub required: bool,
     /// `string`, `boolean`, `integer`, `second` or `select`.
     pub kind: String,
-    /// What applies where it is not given.
+    /// The default value.
     pub default: Option<String>,
-    /// What it can be, for `select`.
+    /// The allowed values of a `select` parameter.
     pub options: Vec<String>,
-    /// In one line.
+    /// The one-line description.
     pub short: String,
-    /// The older name that it takes the place of.
+    /// The deprecated name that this parameter replaces.
     pub obsoletes: Option<String>,
-    /// It is such an older name.
+    /// Whether this parameter is such a deprecated name.
     pub deprecated: bool,
 }
 
 /// An action of an agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentAction {
-    /// Its name; agents have some of their own.
+    /// The action's name. Agents may define nonstandard actions.
     pub name: String,
-    /// It has to run on the node that it is about.
+    /// Whether the action must run on the target node.
     pub on_target: bool,
-    /// It has to run when the node joins: what is called unfencing.
+    /// Whether the action must run when the node joins (unfencing).
     pub automatic: bool,
 }
 
 impl Metadata {
-    /// Reads what `action=metadata` prints.
+    /// Parses the output of `action=metadata`.
     pub fn parse(text: &str) -> Result<Metadata, Problem> {
         let document = open(text)?;
         let root = document.root_element();
@@ -229,19 +228,19 @@ impl Metadata {
         self.actions.iter().any(|a| a.name.eq_ignore_ascii_case(action))
     }
 
-    /// Whether it cuts a node off from storage, and leaves its power alone: such agents have no reboot (FenceAgentAPI.md). The
-    /// node lets itself in when it is back.
+    /// Whether the agent cuts off a node's storage access instead of its power. Such agents have no reboot action
+    /// (FenceAgentAPI.md). The node unfences itself when it returns.
     pub fn cuts_off(&self) -> bool {
         self.has("off") && !self.has("reboot")
     }
 
-    /// Fabric fencing: it cuts a node off, and has to let it in again. One without `on` does neither: fence_kdump hears of a node that
-    /// has crashed.
+    /// Whether the agent does fabric fencing: it cuts a node off and must later unfence it. An agent without `on` does neither.
+    /// For example, fence_kdump only detects that a node has crashed.
     pub fn is_fabric(&self) -> bool {
         self.cuts_off() && self.has("on")
     }
 
-    /// Parameters that have to be given and are not in `given`.
+    /// Returns the required parameters that `given` lacks.
     pub fn missing<'a>(&'a self, given: &Parameters) -> Vec<&'a str> {
         let told = |p: &Parameter| {
             let old = p.obsoletes.as_ref().is_some_and(|old| given.contains_key(old));
@@ -255,7 +254,7 @@ fn value(node: Node, name: &str) -> String {
     node.attribute(name).unwrap_or_default().to_owned()
 }
 
-/// The text of the first element of that name.
+/// Returns the text of the first child element called `name`.
 fn said(node: Node, name: &str) -> String {
     named(node, name).next().and_then(|n| n.text()).unwrap_or_default().trim().to_owned()
 }

@@ -1,5 +1,4 @@
-//! Whether the fence devices of a cluster.conf can do what they are there for: by what the file says, and by what their agents
-//! say about themselves.
+//! Validates the fence devices in cluster.conf, against both the rest of the file and their agents' metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,24 +10,24 @@ use crate::request::{BUILT_IN, PERSON, RESERVATIONS, STORAGE, agent_name, cuts_o
 use crate::xml::{named, open};
 use crate::{ClusterConf, ClusterNode, MethodDevice, Parameters, Problem, read};
 
-/// What an agent does not get, or gets from everybody.
+/// Attributes that are either not passed to agents or passed to every agent.
 const OURS: [&str; 7] = ["name", "agent", "action", "option", "delay", "nodename", "timeout"];
-/// What agents of RHEL 5 were told, and today's name for it.
+/// Parameter names of RHEL 5 agents, and their current equivalents.
 const OLD_NAMES: [(&str, &str); 4] =
     [("hostname", "ipaddr"), ("ipaddress", "ipaddr"), ("domain", "port"), ("user", "login")];
 
-/// What is known of an agent on this machine.
+/// The result of probing an agent on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Known {
-    /// What it says about itself.
+    /// The agent returned this metadata.
     Told(Metadata),
-    /// It is there, and what it knows is not known.
+    /// The agent exists, but its metadata is unavailable.
     Silent,
-    /// It cannot be run, for this reason.
+    /// The agent cannot be run, for this reason.
     Missing(String),
 }
 
-/// The ways to fence a node, and to let it in.
+/// Checks a node's fence methods and unfence devices.
 pub(crate) fn node(found: &mut Findings, xml: Xml, node: &ClusterNode, conf: &ClusterConf) {
     let mut names = BTreeSet::new();
     let methods = named(xml, "fence").flat_map(|f| named(f, "method"));
@@ -58,7 +57,8 @@ pub(crate) fn node(found: &mut Findings, xml: Xml, node: &ClusterNode, conf: &Cl
     });
 }
 
-/// Devices that cut a node off, by the agent that `cuts` names, and that nothing asks to let it in again.
+/// Warns about devices that cut the node off but are missing from its `<unfence>` section. `cuts` returns the agent's name for a
+/// device that cuts nodes off.
 fn shut_out(
     found: &mut Findings,
     xml: Xml,
@@ -79,14 +79,14 @@ fn shut_out(
     }
 }
 
-/// What the agent is told to do, where anything is said.
+/// Returns the action that is configured for the device, if any.
 fn action(device: Xml, conf: &ClusterConf) -> Option<String> {
     let own = device.attribute("action").or_else(|| device.attribute("option"));
     let of_device = || conf.devices.get(device.attribute("name")?)?.get("action").map(String::as_str);
     own.or_else(of_device).map(str::to_ascii_lowercase)
 }
 
-/// Actions that take nothing from a node.
+/// Whether `action` leaves the node's power and storage access intact.
 fn harmless(action: &str) -> bool {
     matches!(
         action,
@@ -105,7 +105,7 @@ fn device(found: &mut Findings, xml: Xml, device: &MethodDevice, conf: &ClusterC
     }
 }
 
-/// Devices that nobody uses.
+/// Reports fence devices that no node uses.
 pub(crate) fn unused(found: &mut Findings, root: Xml, conf: &ClusterConf) {
     let of_methods =
         conf.nodes.iter().flat_map(|n| n.methods.iter().flat_map(|m| &m.devices).chain(&n.unfence));
@@ -119,14 +119,14 @@ pub(crate) fn unused(found: &mut Findings, root: Xml, conf: &ClusterConf) {
 }
 
 impl ClusterConf {
-    /// Whether anything but a person fences by this method.
+    /// Whether this method fences without an operator's confirmation.
     pub fn is_automatic(&self, method: &crate::Method) -> bool {
         let person = |d| self.parameters(d).is_ok_and(|p| agent_name(&p) == PERSON);
         !method.devices.is_empty() && !method.devices.iter().any(person)
     }
 }
 
-/// Nodes that only a person can say to be off.
+/// Warns about nodes that can only be fenced manually.
 pub(crate) fn lost(found: &mut Findings, section: Xml, conf: &ClusterConf) {
     let by_hand = conf.nodes.iter().filter(|n| !n.methods.iter().any(|m| conf.is_automatic(m)));
     let names: Vec<&str> = by_hand.map(|n| n.name.as_str()).collect();
@@ -139,8 +139,8 @@ pub(crate) fn lost(found: &mut Findings, section: Xml, conf: &ClusterConf) {
     }
 }
 
-/// What the agents say of the parameters in `text`: which ones they do not know, and which they need. `know` is asked for each
-/// fence device.
+/// Checks the fence parameters in `text` against the agents' metadata, and reports unknown and missing ones. Calls `know` once
+/// for each fence device.
 pub fn check_agents(text: &str, mut know: impl FnMut(&Parameters) -> Known) -> Vec<Problem> {
     let (Ok(reading), Ok(document)) = (read(text), open(text)) else { return Vec::new() };
     let (conf, root, mut found) = (reading.conf, document.root_element(), Findings::default());
@@ -150,7 +150,7 @@ pub fn check_agents(text: &str, mut know: impl FnMut(&Parameters) -> Known) -> V
             name: xml.attribute("name").unwrap_or_default().into(),
             parameters: Parameters::new(),
         };
-        // What is wrong with it was told.
+        // Any error here has already been reported.
         let Ok(parameters) = conf.parameters(&device) else { continue };
         match devices.entry(device.name).or_insert_with(|| know(&parameters)) {
             Known::Missing(why) => {
@@ -165,7 +165,7 @@ pub fn check_agents(text: &str, mut know: impl FnMut(&Parameters) -> Known) -> V
         shut_out(&mut found, xml, node, |device| {
             let Some(Known::Told(metadata)) = devices.get(&device.name) else { return None };
             let agent = conf.parameters(device).map(|p| agent_name(&p).to_owned()).ok()?;
-            // Of those that are known by their name it was told.
+            // Agents that are recognized by name have already been reported.
             (metadata.is_fabric() && !cuts_off(&agent)).then_some(agent)
         });
         let methods = named(xml, "fence").flat_map(|f| named(f, "method")).flat_map(|m| named(m, "device"));
@@ -186,9 +186,9 @@ pub fn check_agents(text: &str, mut know: impl FnMut(&Parameters) -> Known) -> V
     found.finish(text).map_or_else(|problems| problems, |(_, warnings)| warnings)
 }
 
-/// Parameters of an element that its agent does not know.
+/// Warns about attributes of an element that its agent does not accept.
 fn strangers(found: &mut Findings, xml: Xml, name: &str, agent: &Metadata) {
-    // The agents' library takes both.
+    // The fence agent library accepts both `-` and `_`.
     let same = |p: &Parameter, name: &str| p.name.replace('-', "_") == name.replace('-', "_");
     let knows = |name: &str| agent.parameters.iter().any(|p| same(p, name));
     for a in xml.attributes().filter(|a| !OURS.contains(&a.name()) && !knows(a.name())) {
@@ -202,7 +202,7 @@ fn strangers(found: &mut Findings, xml: Xml, name: &str, agent: &Metadata) {
 }
 
 impl Metadata {
-    /// What an agent of the daemon itself takes; none where it is a program.
+    /// Returns the metadata of an agent that is built into the daemon, or `None` for an external agent.
     pub fn of_built_in(agent: &str) -> Option<Metadata> {
         let parameter = |(name, required): &(&str, bool)| Parameter {
             name: (*name).to_owned(),

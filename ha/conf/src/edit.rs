@@ -1,5 +1,5 @@
-//! Changing a cluster.conf as text, as `ccs_tool` does: comments, order and layout stay, `config_version` grows by one.
-//! The file may be unfinished: what it says is checked when it is used (`update`).
+//! Edits a cluster.conf as text, like `ccs_tool`. Each edit preserves comments, order and formatting, and increments
+//! `config_version`. The file may be incomplete, because it is validated only when it is used (`update`).
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -9,37 +9,37 @@ use roxmltree::{Document, Node};
 use crate::xml::{elements, escape, is_name, is_text, named, open};
 use crate::{Parameters, Problem};
 
-/// Why a change is refused, in the words of ccs_tool.
+/// Why an edit was rejected. The messages follow ccs_tool's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EditError {
-    /// It is no XML.
+    /// The file is not well-formed XML.
     Malformed(Problem),
     /// There is no such section.
     NoSection(&'static str),
-    /// `config_version` is missing or no number that can grow.
+    /// `config_version` is missing, is not a number, or cannot be incremented.
     NoVersion,
-    /// A node of that name is there.
+    /// A node with this name already exists.
     NodeExists(String),
-    /// There is no node of that name.
+    /// No node has this name.
     NoNode(String),
-    /// Another node has that id.
+    /// Another node has this ID.
     IdInUse(u32),
-    /// The node's fence device is not there.
+    /// The node's fence device does not exist.
     FenceUnknown(String),
-    /// A fence device of that name is there.
+    /// A fence device with this name already exists.
     FenceExists(String),
-    /// There is no fence device of that name.
+    /// No fence device has this name.
     NoFence(String),
-    /// Not `option=value`, or no name that an attribute can have.
+    /// The option is not of the form `option=value`, or its name is not a valid attribute name.
     BadOption(String),
-    /// `name` says which fence device it is.
+    /// `name` cannot be an option, because it identifies the fence device.
     NameAsOption,
-    /// XML cannot hold these letters.
+    /// The text contains characters that XML does not allow.
     BadText(String),
 }
 
 impl EditError {
-    /// The message about the file at `path`.
+    /// Formats the error message for the file at `path`.
     pub fn said(&self, path: &str) -> String {
         match self {
             EditError::Malformed(problem) => {
@@ -68,7 +68,7 @@ impl std::fmt::Display for EditError {
 
 impl std::error::Error for EditError {}
 
-/// Reads `option=value` words of a command line.
+/// Parses `option=value` command-line arguments.
 pub fn options<'a>(words: impl IntoIterator<Item = &'a str>) -> Result<Parameters, EditError> {
     let read = |word: &str| match word.split_once('=') {
         Some(("name", _)) => Err(EditError::NameAsOption),
@@ -78,20 +78,20 @@ pub fn options<'a>(words: impl IntoIterator<Item = &'a str>) -> Result<Parameter
     words.into_iter().map(read).collect()
 }
 
-/// `ccs_tool create`.
+/// The arguments of `ccs_tool create`.
 #[derive(Clone, Debug, Default)]
 pub struct Skeleton {
     /// The cluster's name.
     pub name: String,
-    /// `-2`: two nodes that need no majority.
+    /// `-2`: create a two-node cluster, which needs no majority.
     pub two_node: bool,
-    /// `-n`: so many nodes, to be named by hand.
+    /// `-n`: the number of nodes, which get placeholder names.
     pub nodes: u32,
-    /// `-f`: a fence device with this agent, to be completed by hand.
+    /// `-f`: add a fence device with this agent, for the user to complete.
     pub agent: Option<String>,
 }
 
-/// A new cluster.conf. One without nodes is complete after `addnode`.
+/// Generates a new cluster.conf. A file without nodes becomes valid after `addnode`.
 pub fn create(skeleton: &Skeleton) -> Result<String, EditError> {
     texts([Some(skeleton.name.as_str()), skeleton.agent.as_deref()])?;
     let mut out = format!(
@@ -118,18 +118,18 @@ pub fn create(skeleton: &Skeleton) -> Result<String, EditError> {
     Ok(out)
 }
 
-/// `ccs_tool addnode`.
+/// The arguments of `ccs_tool addnode`.
 #[derive(Clone, Debug)]
 pub struct NewNode {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// `-n`.
+    /// `-n`: the node ID.
     pub id: u32,
-    /// `-v`.
+    /// `-v`: the node's votes.
     pub votes: u32,
-    /// `-a`.
+    /// `-a`: the node's alternative name.
     pub alternative: Option<String>,
-    /// `-f`, and the options for this node.
+    /// `-f`: the fence device, and this node's options for it.
     pub fence: Option<(String, Parameters)>,
 }
 
@@ -185,7 +185,8 @@ pub fn add_node(text: &str, node: &NewNode) -> Result<String, EditError> {
     Ok(apply(text, edits))
 }
 
-/// `ccs_tool addnodeids`: an id for each node that has none, from `first` on, with its name. Files of RHEL 4 have no ids.
+/// Implements `ccs_tool addnodeids`, for RHEL 4 files, which have no node IDs. Assigns an ID, starting at `first`, to each node
+/// that lacks one. Returns the new text and the assigned (name, ID) pairs.
 pub fn add_node_ids(text: &str, first: u32) -> Result<(String, Vec<(String, u32)>), EditError> {
     let document = open(text).map_err(EditError::Malformed)?;
     let nodes = section(&document, "clusternodes")?;
@@ -202,7 +203,7 @@ pub fn add_node_ids(text: &str, first: u32) -> Result<(String, Vec<(String, u32)
     Ok((apply(text, edits), given))
 }
 
-/// `ccs_tool delnode`.
+/// Removes a node (`ccs_tool delnode`).
 pub fn delete_node(text: &str, name: &str) -> Result<String, EditError> {
     let document = open(text).map_err(EditError::Malformed)?;
     let nodes = section(&document, "clusternodes")?;
@@ -211,7 +212,7 @@ pub fn delete_node(text: &str, name: &str) -> Result<String, EditError> {
     Ok(apply(text, vec![next_version(&document)?, removal(text, node)]))
 }
 
-/// `cman_tool votes`: the votes of a node. The new version is greater than `taken`, too.
+/// Sets a node's votes (`cman_tool votes`). The new version is greater than both the current one and `taken`.
 pub fn set_votes(text: &str, name: &str, votes: u32, taken: u64) -> Result<String, EditError> {
     let document = open(text).map_err(EditError::Malformed)?;
     let nodes = section(&document, "clusternodes")?;
@@ -225,7 +226,7 @@ pub fn set_votes(text: &str, name: &str, votes: u32, taken: u64) -> Result<Strin
     Ok(apply(text, vec![version_after(&document, taken)?, edit]))
 }
 
-/// `ccs_tool addfence`.
+/// Adds a fence device (`ccs_tool addfence`).
 pub fn add_fence(text: &str, name: &str, agent: &str, parameters: &Parameters) -> Result<String, EditError> {
     texts([name, agent].into_iter().chain(parameters.values().map(String::as_str)).map(Some))?;
     let document = open(text).map_err(EditError::Malformed)?;
@@ -245,7 +246,7 @@ pub fn add_fence(text: &str, name: &str, agent: &str, parameters: &Parameters) -
     Ok(apply(text, edits))
 }
 
-/// `ccs_tool delfence`. Nodes may still name it: they are told when the file is used.
+/// Removes a fence device (`ccs_tool delfence`). Any remaining references from nodes are reported when the file is used.
 pub fn delete_fence(text: &str, name: &str) -> Result<String, EditError> {
     let document = open(text).map_err(EditError::Malformed)?;
     section(&document, "fencedevices")?;
@@ -253,7 +254,7 @@ pub fn delete_fence(text: &str, name: &str) -> Result<String, EditError> {
     Ok(apply(text, vec![next_version(&document)?, removal(text, device)]))
 }
 
-/// The nodes that name the fence device `name`, to fence or to unfence them.
+/// Returns the nodes that use the fence device `name` for fencing or unfencing.
 pub fn fence_users(text: &str, name: &str) -> Vec<String> {
     let Ok(document) = open(text) else { return Vec::new() };
     let nodes = document.descendants().filter(|n| n.has_tag_name("clusternode"));
@@ -280,12 +281,12 @@ fn fence_device<'a, 'i>(document: &'a Document<'i>, name: &str) -> Option<Node<'
     named(devices, "fencedevice").find(|d| d.attribute("name") == Some(name))
 }
 
-/// ` key="value"` for each.
+/// Formats each parameter as ` key="value"`.
 pub(crate) fn attributes(parameters: &Parameters) -> String {
     parameters.iter().map(|(name, value)| format!(" {name}=\"{}\"", escape(value))).collect()
 }
 
-/// Elements to be written, with how deep each line is.
+/// Lines of XML to write, each with its nesting depth.
 struct Lines(Vec<(usize, String)>);
 
 impl Lines {
@@ -295,7 +296,7 @@ impl Lines {
     }
 }
 
-/// A place in the text, and what comes there.
+/// A range of the text and its replacement.
 type Edit = (Range<usize>, String);
 
 fn apply(text: &str, mut edits: Vec<Edit>) -> String {
@@ -309,7 +310,7 @@ fn next_version(document: &Document) -> Result<Edit, EditError> {
     version_after(document, 0)
 }
 
-/// The next version that is greater than `taken`.
+/// Returns the edit that raises `config_version` above both its current value and `taken`.
 fn version_after(document: &Document, taken: u64) -> Result<Edit, EditError> {
     let version = document.root_element().attribute_node("config_version").ok_or(EditError::NoVersion)?;
     let taken = i32::try_from(taken).unwrap_or(i32::MAX);
@@ -318,13 +319,13 @@ fn version_after(document: &Document, taken: u64) -> Result<Edit, EditError> {
     Ok((version.range_value(), next.ok_or(EditError::NoVersion)?.to_string()))
 }
 
-/// The blanks before `at` where nothing else is before it on its line.
+/// Returns the whitespace before offset `at`, if nothing else precedes `at` on its line.
 fn indent(text: &str, at: usize) -> Option<&str> {
     let line = text.get(..at)?.rfind('\n').map_or(0, |i| i + 1);
     text.get(line..at).filter(|before| before.trim().is_empty())
 }
 
-/// Puts `lines` behind everything that is in `parent`, indented as its other children are.
+/// Returns the edit that appends `lines` to `parent`, indented like its other children.
 fn insertion(text: &str, parent: Node, lines: &Lines) -> Edit {
     let range = parent.range();
     let whole = text.get(range.clone()).unwrap_or_default();
@@ -349,13 +350,13 @@ fn insertion(text: &str, parent: Node, lines: &Lines) -> Edit {
     (replaced, format!("{end}{new}{tail}"))
 }
 
-/// The name as it is written.
+/// Returns the element's tag name as written in the source.
 fn parent_tag(whole: &str) -> &str {
     let name = whole.trim_start_matches('<');
     name.split(|c: char| c.is_whitespace() || c == '/' || c == '>').next().unwrap_or_default()
 }
 
-/// Takes an element away, and its line where it has it for itself.
+/// Returns the edit that removes an element, and also its line if nothing else is on that line.
 fn removal(text: &str, node: Node) -> Edit {
     let range = node.range();
     let after = text.get(range.end..).unwrap_or_default();

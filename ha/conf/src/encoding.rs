@@ -1,15 +1,15 @@
-//! The bytes of a cluster.conf as text: UTF-8, or what its first line says.
+//! Decodes a cluster.conf, using the encoding in its XML declaration or else UTF-8.
 
 use std::borrow::Cow;
 use std::ops::Range;
 
 use crate::Problem;
 
-/// The declaration is within so many bytes.
+/// The XML declaration must end within this many bytes.
 const DECLARATION_BYTES_MAX: usize = 256;
-/// What Windows-1252 has at 0x80 to 0x9f.
+/// The Windows-1252 characters for 0x80 to 0x9f.
 const WINDOWS: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}\u{90}‘’“”•–—˜™š›œ\u{9d}žŸ";
-/// What ISO-8859-15 has in the place of ISO-8859-1's letters.
+/// The characters in which ISO-8859-15 differs from ISO-8859-1.
 const LATIN_9: [(u8, char); 8] =
     [(0xa4, '€'), (0xa6, 'Š'), (0xa8, 'š'), (0xb4, 'Ž'), (0xb8, 'ž'), (0xbc, 'Œ'), (0xbd, 'œ'), (0xbe, 'Ÿ')];
 
@@ -33,7 +33,7 @@ impl Encoding {
         }
     }
 
-    /// One byte, one letter.
+    /// Decodes one byte of a single-byte encoding.
     fn letter(self, byte: u8) -> char {
         let own = match self {
             Encoding::Latin9 => LATIN_9.iter().find(|(b, _)| *b == byte).map(|(_, c)| *c),
@@ -46,8 +46,8 @@ impl Encoding {
     }
 }
 
-/// The text of a file. One that is in another encoding than UTF-8 says so no longer: it is text from here on, for this node
-/// and all others.
+/// Decodes a file. If it declares another encoding, the declaration is changed to UTF-8, because this node and all others handle
+/// the file as UTF-8 from here on.
 pub fn text(bytes: &[u8]) -> Result<String, Problem> {
     let utf16 = |big| sixteen(&bytes[2..], big).map(|text| retold(&text));
     match bytes {
@@ -60,7 +60,7 @@ pub fn text(bytes: &[u8]) -> Result<String, Problem> {
     match encoding {
         Some(Encoding::Utf8) => utf8(bytes, declared.is_some()),
         Some(other) => Ok(retold(&bytes.iter().map(|&b| other.letter(b)).collect::<String>())),
-        // Whatever it is called, there is nothing special in it.
+        // The encoding is unknown, but the file is pure ASCII.
         None if bytes.is_ascii() => Ok(retold(&String::from_utf8_lossy(bytes))),
         None => {
             let message = format!(
@@ -102,7 +102,7 @@ fn sixteen(bytes: &[u8], big: bool) -> Result<String, Problem> {
     Ok(text)
 }
 
-/// Where the name of the encoding is in the first line.
+/// Locates the encoding name in the XML declaration.
 fn declaration(bytes: &[u8]) -> Option<Range<usize>> {
     let start = if bytes.starts_with("\u{feff}".as_bytes()) { 3 } else { 0 };
     let head = bytes.get(start..bytes.len().min(start + DECLARATION_BYTES_MAX))?;
@@ -117,7 +117,7 @@ fn declaration(bytes: &[u8]) -> Option<Range<usize>> {
     Some(start + name..start + name + length)
 }
 
-/// `text` with a first line that says UTF-8.
+/// Returns `text` with its declared encoding changed to UTF-8.
 fn retold(text: &str) -> String {
     let mut text = text.to_owned();
     if let Some(at) = declaration(text.as_bytes()) {

@@ -1,23 +1,23 @@
-//! Locations, colocations and orders, by their ids.
+//! Edits location, colocation and order constraints, which are identified by ID.
 
 use std::collections::BTreeSet;
 
 use super::{Draft, Element};
 
-/// The attributes by which constraints name resources.
+/// The attributes with which constraints refer to resources.
 const NAMING: [&str; 4] = ["rsc", "with-rsc", "first", "then"];
 
-/// Whether it is one.
+/// Whether `element` is a location, colocation or order constraint.
 pub fn is_constraint(element: &Element) -> bool {
     matches!(element.tag(), "location" | "colocation" | "order")
 }
 
-/// The resources that a constraint is about.
+/// Returns the resources that a constraint refers to.
 pub fn named_by(constraint: &Element) -> impl Iterator<Item = &str> {
     NAMING.iter().filter_map(|name| constraint.get(name))
 }
 
-/// The id that pcs gives a constraint which says this.
+/// Returns the ID that pcs would generate for this constraint.
 pub fn constraint_id(constraint: &Element) -> String {
     let parts = match constraint.tag() {
         "location" => ["rsc", "node", "score"],
@@ -30,7 +30,7 @@ pub fn constraint_id(constraint: &Element) -> String {
 }
 
 impl Draft {
-    /// All of them with their ids. One that was written without an id goes by [`constraint_id`].
+    /// Returns all constraints with their IDs. A constraint without an explicit ID gets one from [`constraint_id`].
     pub fn constraints(&self) -> Vec<(String, &Element)> {
         let all = || self.rm().children().filter(|child| is_constraint(child));
         let mut used: BTreeSet<String> = all().map(|constraint| constraint.id().to_owned()).collect();
@@ -45,7 +45,7 @@ impl Draft {
         all().map(|constraint| (id(constraint), constraint)).collect()
     }
 
-    /// Puts a constraint in the place of the one that has its id, or else behind all others.
+    /// Replaces the constraint that has the same ID, or appends `new` if there is none.
     pub fn set_constraint(&mut self, new: Element) {
         let at = self.constraints().iter().position(|(id, _)| id == new.id());
         let rm = self.rm_mut();
@@ -57,7 +57,7 @@ impl Draft {
         }
     }
 
-    /// Takes those away that `goes` is true of; gives their ids.
+    /// Removes the constraints for which `goes` returns true, and returns their IDs.
     pub fn remove_constraints(&mut self, goes: impl Fn(&str, &Element) -> bool) -> Vec<String> {
         let verdicts: Vec<Option<String>> = self
             .constraints()
@@ -77,7 +77,7 @@ impl Draft {
         })
     }
 
-    /// Constraints that name `old` name `new`.
+    /// Makes the constraints that refer to resource `old` refer to `new` instead.
     pub fn retarget(&mut self, old: &str, new: &str) {
         for constraint in self.rm_mut().children_mut().filter(|child| is_constraint(child)) {
             for name in NAMING {

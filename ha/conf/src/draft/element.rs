@@ -1,22 +1,22 @@
-//! XML that is changed in memory and written back as it was read: what was not touched keeps each byte.
+//! An editable XML tree that preserves formatting: unmodified parts are written back byte for byte.
 
 use roxmltree::Node;
 
 use crate::xml::escape;
 
-/// Elements that lie deeper are kept as their text.
+/// Elements nested deeper than this are stored as raw text.
 const DEPTH_MAX: usize = 32;
 
-/// An element with all that is in it.
+/// An XML element and its contents.
 #[derive(Clone, Debug)]
 pub struct Element {
-    /// As it is written.
+    /// The tag name as written in the source.
     tag: String,
     attributes: Vec<Attribute>,
-    /// Between the last attribute and `>` or `/>`.
+    /// The text between the last attribute and `>` or `/>`.
     gap: String,
     items: Vec<Item>,
-    /// Behind the last item, up to the end tag and that too; none for `/>`.
+    /// The text after the last item, and the end tag. `None` for a self-closing element.
     close: Option<(Lead, String)>,
 }
 
@@ -38,15 +38,15 @@ struct Item {
 #[derive(Clone, Debug)]
 enum Body {
     Element(Element),
-    /// A comment, an instruction, or what lies too deep.
+    /// A comment, a processing instruction, or an element that is nested too deeply.
     Other(String),
 }
 
-/// What stands between a thing and the one before it.
+/// The text between an item and the previous one.
 #[derive(Clone, Debug)]
 enum Lead {
     Written(String),
-    /// A line of its own, indented as fits its place.
+    /// A line break, with indentation that matches the item's position.
     Line,
 }
 
@@ -75,7 +75,7 @@ impl Lead {
 }
 
 impl Element {
-    /// One that has nothing yet.
+    /// Creates an empty element.
     pub fn new(tag: &str) -> Element {
         Element {
             tag: tag.into(),
@@ -86,13 +86,13 @@ impl Element {
         }
     }
 
-    /// The same with one more attribute.
+    /// Returns the element with an attribute added.
     pub fn with(mut self, name: &str, value: &str) -> Element {
         self.set(name, value);
         self
     }
 
-    /// The same with one more element in it.
+    /// Returns the element with a child appended.
     pub fn around(mut self, child: Element) -> Element {
         self.push(child);
         self
@@ -136,7 +136,8 @@ impl Element {
         element
     }
 
-    /// `indent` is that of its own line, `step` what the elements around it indent by, `end` ends lines.
+    /// Serializes the element. `indent` is its own indentation, `step` is the indentation per level in the enclosing elements,
+    /// and `end` is the line ending.
     pub(super) fn write(&self, out: &mut String, indent: &str, step: &str, end: &str) {
         out.extend(["<", &self.tag]);
         self.attributes.iter().for_each(|a| out.extend([a.lead.as_str(), &a.written]));
@@ -159,37 +160,37 @@ impl Element {
         out.push_str(close);
     }
 
-    /// Its name.
+    /// Returns the tag name.
     pub fn tag(&self) -> &str {
         &self.tag
     }
 
-    /// An attribute's value.
+    /// Returns an attribute's value.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.attributes().find(|(own, _)| *own == name).map(|(_, value)| value)
     }
 
-    /// The same, and nothing where it is not there.
+    /// Returns an attribute's value, or an empty string if it is absent.
     pub fn text(&self, name: &str) -> &str {
         self.get(name).unwrap_or_default()
     }
 
-    /// Whether an attribute is a switch that is on.
+    /// Whether a boolean attribute is set to true.
     pub fn is_on(&self, name: &str) -> bool {
         ["1", "yes", "on", "true"].iter().any(|on| on.eq_ignore_ascii_case(self.text(name).trim()))
     }
 
-    /// Its `id`.
+    /// Returns the `id` attribute.
     pub fn id(&self) -> &str {
         self.text("id")
     }
 
-    /// Names and values, in the order of the file.
+    /// Returns the attributes' names and values in file order.
     pub fn attributes(&self) -> impl Iterator<Item = (&str, &str)> {
         self.attributes.iter().map(|a| (a.name.as_str(), a.value.as_str()))
     }
 
-    /// Gives an attribute a value. A `name` that XML does not allow is refused by [`super::Draft::text`].
+    /// Sets an attribute. If `name` is not a valid XML name, [`super::Draft::text`] fails later.
     pub fn set(&mut self, name: &str, value: &str) {
         let new = Attribute {
             lead: " ".into(),
@@ -205,13 +206,13 @@ impl Element {
         }
     }
 
-    /// Takes an attribute away; gives what it was.
+    /// Removes an attribute and returns its value.
     pub fn unset(&mut self, name: &str) -> Option<String> {
         let at = self.attributes.iter().position(|a| a.name == name)?;
         Some(self.attributes.remove(at).value)
     }
 
-    /// Sets an attribute, or takes it away where `value` is empty.
+    /// Sets an attribute, or removes it if `value` is empty.
     pub fn assign(&mut self, name: &str, value: &str) {
         match value {
             "" => drop(self.unset(name)),
@@ -219,12 +220,12 @@ impl Element {
         }
     }
 
-    /// The elements in it.
+    /// Returns the child elements.
     pub fn children(&self) -> impl Iterator<Item = &Element> {
         self.items.iter().filter_map(Item::element)
     }
 
-    /// The same, to be changed.
+    /// Returns mutable references to the child elements.
     pub fn children_mut(&mut self) -> impl Iterator<Item = &mut Element> {
         self.items.iter_mut().filter_map(|item| match &mut item.body {
             Body::Element(element) => Some(element),
@@ -232,12 +233,12 @@ impl Element {
         })
     }
 
-    /// Those of that name.
+    /// Returns the children with the given tag.
     pub fn named<'a>(&'a self, tag: &'a str) -> impl Iterator<Item = &'a Element> {
         self.children().filter(move |child| child.tag == tag)
     }
 
-    /// The first one that `fits`; `new` is put in where none does.
+    /// Returns the first child for which `fits` is true. If there is none, appends `new` and returns that.
     pub fn child_or(&mut self, fits: impl Fn(&Element) -> bool, new: Element) -> &mut Element {
         if !self.children().any(&fits) {
             self.push(new);
@@ -247,17 +248,17 @@ impl Element {
         self.children_mut().find(|child| fits(child)).expect("it was seen")
     }
 
-    /// The first one of that name, which is made where there is none.
+    /// Returns the first child with the given tag, creating it if necessary.
     pub fn section(&mut self, tag: &str) -> &mut Element {
         self.child_or(|child| child.tag == tag, Element::new(tag))
     }
 
-    /// Puts `child` behind all others.
+    /// Appends `child`.
     pub fn push(&mut self, child: Element) {
         self.insert(usize::MAX, child);
     }
 
-    /// Puts `child` before the element number `at`, and before the lines of comment above that.
+    /// Inserts `child` before the child element at index `at`, and before any comment lines above that element.
     pub fn insert(&mut self, at: usize, child: Element) {
         let places = self.items.iter().enumerate().filter(|(_, item)| item.element().is_some());
         let mut place = places.map(|(place, _)| place).nth(at);
@@ -278,7 +279,7 @@ impl Element {
         self.items.insert(place.unwrap_or(self.items.len()), item);
     }
 
-    /// Takes the elements out that `goes` is true of. Comments beside them stay.
+    /// Removes and returns the children for which `goes` is true. Adjacent comments are preserved.
     pub fn take(&mut self, mut goes: impl FnMut(&Element) -> bool) -> Vec<Element> {
         let (mut taken, mut free_line) = (Vec::new(), None);
         for Item { lead, body } in std::mem::take(&mut self.items) {
@@ -288,7 +289,7 @@ impl Element {
                     free_line = Some(lead).filter(Lead::begins_line).or(free_line);
                 }
                 body => {
-                    // What stood behind it on its line begins that line now.
+                    // An item that followed the removed element on the same line now starts that line.
                     let lead = free_line.take().filter(|_| !lead.begins_line()).unwrap_or(lead);
                     self.items.push(Item { lead, body });
                 }
@@ -300,12 +301,12 @@ impl Element {
         taken
     }
 
-    /// Puts what `new` makes of this element in its place.
+    /// Replaces this element with the result of passing it to `new`.
     pub fn replace(&mut self, new: impl FnOnce(Element) -> Element) {
         *self = new(std::mem::replace(self, Element::new(""))).loosened();
     }
 
-    /// Its lines are indented anew, wherever it is written.
+    /// Discards the original indentation, so that the element is reindented wherever it is written.
     fn loosened(mut self) -> Element {
         self.loosen();
         self
@@ -317,7 +318,7 @@ impl Element {
         self.children_mut().for_each(Element::loosen);
     }
 
-    /// The first attribute in it that was set and cannot be XML.
+    /// Returns the first attribute in this subtree that was set to a name or value that XML does not allow.
     pub(super) fn unwritable(&self) -> Option<(&str, &str)> {
         let is_bad = |a: &&Attribute| {
             let is_name = crate::xml::is_name(&a.name) && a.name != "xmlns";
@@ -328,7 +329,7 @@ impl Element {
     }
 }
 
-/// They say the same, however they are laid out.
+/// Compares content and ignores formatting.
 impl PartialEq for Element {
     fn eq(&self, other: &Element) -> bool {
         self.tag == other.tag
@@ -347,7 +348,7 @@ impl Item {
     }
 }
 
-/// Where the first `>` is that is not in quotes: declarations of namespaces are not among the attributes.
+/// Finds the first unquoted `>`. Scanning is necessary because the parser does not list namespace declarations as attributes.
 fn end_of_tag(text: &str) -> usize {
     let mut quote = None;
     let is_end = |c: char| {

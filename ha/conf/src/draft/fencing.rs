@@ -1,7 +1,8 @@
-//! Fence devices, and the methods by which nodes use them.
+//! Edits fence devices and the nodes' fence methods.
 //!
-//! pacemaker says at a device which nodes it fences, and cluster.conf at each node which devices fence it. A device that is in no
-//! level of a node has a method of its own name there; a level is a method whose name is its number.
+//! Pacemaker lists on each device the nodes that it fences, whereas cluster.conf lists on each node the devices that fence it. A
+//! fencing level is stored as a method named after the level's number. A device that is in none of a node's levels gets a method
+//! named after the device.
 
 use super::{Draft, Element};
 
@@ -22,14 +23,15 @@ fn each_once<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     names.filter(|name| seen.insert(*name)).collect()
 }
 
-/// All that the first of `methods` which has a device says to it. With less, one of a node's supplies would stay on.
+/// Returns every entry for `device` from the first method that uses it. Omitting an entry would leave one of the node's power
+/// supplies on.
 fn said_to<'a>(methods: impl Iterator<Item = &'a Element>, device: &str) -> Vec<Element> {
     let own =
         |method: &Element| method.children().filter(|child| uses(child, device)).cloned().collect::<Vec<_>>();
     methods.map(own).find(|own| !own.is_empty()).unwrap_or_default()
 }
 
-/// Takes a device out of all that is in `element`, and what is empty without it.
+/// Removes all references to `device` below `element`, and any elements that become empty.
 fn strip(element: &mut Element, device: &str) {
     fn has(element: &Element, device: &str) -> bool {
         uses(element, device) || element.children().any(|child| has(child, device))
@@ -42,17 +44,17 @@ fn strip(element: &mut Element, device: &str) {
 }
 
 impl Draft {
-    /// The `fencedevice`s.
+    /// Returns the `fencedevice` elements.
     pub fn devices(&self) -> impl Iterator<Item = &Element> {
         self.section("fencedevices").named("fencedevice")
     }
 
-    /// The one of that name.
+    /// Returns the fence device called `name`.
     pub fn device(&self, name: &str) -> Option<&Element> {
         self.devices().find(|device| device.text("name") == name)
     }
 
-    /// The same, to be changed: it is made where there is none.
+    /// Returns the fence device called `name` for editing, creating it if necessary.
     pub fn device_mut(&mut self, name: &str) -> &mut Element {
         if self.section("fencedevices").tag().is_empty() {
             let at = self.cluster.children().position(|child| child.tag() == "rm");
@@ -62,7 +64,8 @@ impl Draft {
         self.cluster.section("fencedevices").child_or(|device| device.text("name") == name, new)
     }
 
-    /// The nodes that a device fences, each with all that it says to the device: it may have several of its ports.
+    /// Returns the nodes that a device fences, each with all its entries for the device. A node may use several of the device's
+    /// ports.
     pub fn fenced_by(&self, device: &str) -> Vec<(&str, Vec<&Element>)> {
         let own =
             |node| methods(node).flat_map(Element::children).filter(|child| uses(child, device)).collect();
@@ -70,7 +73,7 @@ impl Draft {
         all.filter(|(_, own)| !own.is_empty()).collect()
     }
 
-    /// Whether any node is let in by it.
+    /// Whether any node uses the device for unfencing.
     pub fn unfences(&self, device: &str) -> bool {
         self.nodes()
             .flat_map(|node| node.named("unfence"))
@@ -83,7 +86,8 @@ impl Draft {
         self.cluster.section("clusternodes").child_or(|node| node.text("name") == name, new)
     }
 
-    /// Has `node` fenced by a device, and let in by it where `unfences`. Empty values of `own` take parameters away.
+    /// Configures a device to fence `node`, and also to unfence it if `unfences` is set. An empty value in `own` removes that
+    /// parameter.
     pub fn fence_by(&mut self, node: &str, device: &str, own: &[(&str, &str)], unfences: bool) {
         let node = self.node_mut(node);
         let new = || Element::new("device").with("name", device);
@@ -104,18 +108,18 @@ impl Draft {
         }
     }
 
-    /// `node` has nothing to do with a device any more.
+    /// Removes the device from `node`'s fencing and unfencing configuration.
     pub fn spare(&mut self, node: &str, device: &str) {
         strip(self.node_mut(node), device);
     }
 
-    /// Takes a device away, at all nodes too.
+    /// Deletes a device and all nodes' references to it.
     pub fn delete_device(&mut self, name: &str) {
         self.cluster.section("clusternodes").children_mut().for_each(|node| strip(node, name));
         self.cluster.section("fencedevices").take(|device| device.text("name") == name);
     }
 
-    /// The levels of all nodes: node, number, devices.
+    /// Returns the fencing levels of all nodes as (node, level, devices).
     pub fn levels(&self) -> Vec<(&str, u32, Vec<&str>)> {
         let all = self.nodes().flat_map(|node| methods(node).map(move |method| (node.text("name"), method)));
         all.filter_map(|(node, method)| {
@@ -124,7 +128,7 @@ impl Draft {
         .collect()
     }
 
-    /// Gives a node a level. It comes before those with greater numbers, and before the methods that are no levels.
+    /// Adds a fencing level to a node, before the higher levels and before the methods that are not levels.
     pub fn add_level(&mut self, node: &str, number: u32, devices: &[&str]) {
         let fence = self.node_mut(node).section("fence");
         let mut new = Element::new("method").with("name", &number.to_string());
@@ -143,7 +147,7 @@ impl Draft {
         fence.insert(at.unwrap_or(usize::MAX), new);
     }
 
-    /// Takes a level away. Its devices go on fencing the node, each by itself, where no other level has them.
+    /// Removes a fencing level. Each of its devices that no other level uses continues to fence the node, in a separate method.
     pub fn remove_level(&mut self, node: &str, number: u32) {
         let fence = self.node_mut(node).section("fence");
         let gone = fence.take(|method| level(method) == Some(number));

@@ -1,11 +1,11 @@
-//! What was changed in a copy is changed in the file, which others may have changed meanwhile.
+//! Three-way merge: applies the changes made in a copy to the current file, which others may have changed in the meantime.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::constraints::is_constraint;
 use super::{Draft, Element};
 
-/// What an element is known by among its siblings: its tag and name, and how many such ones come before it.
+/// Identifies an element among its siblings: its tag and name, and the number of earlier siblings with the same tag and name.
 type Key = (String, usize);
 
 fn keys(parent: &Element) -> Vec<Key> {
@@ -51,7 +51,7 @@ fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), String> 
     for (key, child) in nows.iter().zip(now.children_mut()) {
         match (olds.get(key), news.get(key)) {
             (Some(old), Some(new)) => merge(child, old, new)?,
-            // Sections that both have made.
+            // Both sides have created this section.
             (None, Some(new)) if !key.0.contains(' ') => merge(child, &nothing, new)?,
             (None, Some(one)) | (Some(one), None) if **one != *child => return Err(conflict(&key.0)),
             _ => {}
@@ -65,14 +65,14 @@ fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), String> 
     arrange(now, old, new)
 }
 
-/// Elements come, go and change their places.
+/// Applies the additions, removals and reordering of child elements.
 fn arrange(now: &mut Element, old: &Element, new: &Element) -> Result<(), String> {
     let (olds, news, mut nows) = (keys(old), keys(new), keys(now));
     let [was, wanted]: [BTreeSet<&Key>; 2] = [&olds, &news].map(|all| all.iter().collect());
     let common = |all: &[Key]| {
         all.iter().filter(|key| was.contains(key) && wanted.contains(key)).cloned().collect::<Vec<_>>()
     };
-    // In `rm` itself the order means nothing that is worth a conflict.
+    // The order of `rm`'s direct children is not significant enough to cause a conflict.
     if common(&olds) != common(&news) && now.tag() != "rm" && nows != news {
         if nows != olds {
             return Err(conflict(&format!("the order in {} {}", now.tag(), now.id())));
@@ -103,15 +103,14 @@ fn arrange(now: &mut Element, old: &Element, new: &Element) -> Result<(), String
 }
 
 impl Draft {
-    /// Makes the changes that lead from `old` to `new`, but for `config_version`. One that contradicts a change of this draft is
-    /// refused.
+    /// Applies the changes from `old` to `new`, except for `config_version`. Fails if a change conflicts with one in this draft.
     pub fn merge(&mut self, old: &Draft, new: &Draft) -> Result<(), String> {
         let mut new = new.cluster.clone();
         new.set("config_version", old.cluster.text("config_version"));
         merge(&mut self.cluster, &old.cluster, &new)
     }
 
-    /// Says what `new` says, in its layout, but for `config_version`.
+    /// Replaces the content and formatting with those of `new`, but keeps `config_version`.
     pub fn adopt(&mut self, new: &Draft) {
         let version = self.cluster.text("config_version").to_owned();
         self.clone_from(new);

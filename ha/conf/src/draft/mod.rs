@@ -1,6 +1,7 @@
-//! A cluster.conf while `pcs` or `crm` change its services and fence devices. Comments, order and layout stay.
+//! Edits the services and fence devices in a cluster.conf for `pcs` and `crm`, preserving comments, order and formatting.
 //!
-//! A draft may say anything: [`crate::rm::read`] judges its text. What is refused here is only what cannot be done at all.
+//! A draft may be invalid: [`crate::rm::read`] validates its text later. This module rejects only edits that are impossible to
+//! perform.
 
 mod constraints;
 mod element;
@@ -16,19 +17,19 @@ use crate::Problem;
 use crate::findings::shown;
 use crate::xml::open;
 
-/// See the module.
+/// A cluster.conf that is being edited in memory.
 #[derive(Clone, Debug)]
 pub struct Draft {
     head: String,
     cluster: Element,
     tail: String,
     line_end: &'static str,
-    /// In the place of a section that is not there.
+    /// An empty element that is returned for a missing section.
     nothing: Element,
 }
 
 impl Draft {
-    /// Of a text that is XML.
+    /// Parses `text`, which only needs to be well-formed XML.
     pub fn open(text: &str) -> Result<Draft, Problem> {
         let document = open(text)?;
         let root = document.root_element();
@@ -41,7 +42,7 @@ impl Draft {
         })
     }
 
-    /// The whole file.
+    /// Serializes the whole file.
     pub fn text(&self) -> Result<String, String> {
         match self.cluster.unwritable() {
             Some((name, value)) if crate::xml::is_text(value) => {
@@ -58,22 +59,22 @@ impl Draft {
         Ok(out + &self.tail)
     }
 
-    /// The outermost element.
+    /// Returns the root element.
     pub fn cluster(&self) -> &Element {
         &self.cluster
     }
 
-    /// The same, to be changed.
+    /// Returns the root element for editing.
     pub fn cluster_mut(&mut self) -> &mut Element {
         &mut self.cluster
     }
 
-    /// `config_version`; 0 where it is no number.
+    /// Returns `config_version`, or 0 if it is not a number.
     pub fn version(&self) -> u64 {
         self.cluster.text("config_version").trim().parse().unwrap_or_default()
     }
 
-    /// Gives it another one.
+    /// Sets `config_version`.
     pub fn set_version(&mut self, version: u64) {
         self.cluster.set("config_version", &version.to_string());
     }
@@ -82,22 +83,22 @@ impl Draft {
         self.cluster.children().find(|child| child.tag() == tag).unwrap_or(&self.nothing)
     }
 
-    /// The `rm` section; an empty one where there is none.
+    /// Returns the `rm` section, or an empty element if there is none.
     pub fn rm(&self) -> &Element {
         self.section("rm")
     }
 
-    /// The same, to be changed: it is made where there is none.
+    /// Returns the `rm` section for editing, creating it if necessary.
     pub fn rm_mut(&mut self) -> &mut Element {
         self.cluster.section("rm")
     }
 
-    /// The `clusternode`s.
+    /// Returns the `clusternode` elements.
     pub fn nodes(&self) -> impl Iterator<Item = &Element> {
         self.section("clusternodes").named("clusternode")
     }
 
-    /// A node's name as the file spells it.
+    /// Looks up a node and returns its name as spelled in the file.
     pub fn node(&self, name: &str) -> Option<String> {
         self.nodes()
             .map(|node| node.text("name"))
@@ -105,12 +106,12 @@ impl Draft {
             .map(Into::into)
     }
 
-    /// Whether `standby` or `maintenance` is on for a node.
+    /// Whether a node is in `mode`, which is `standby` or `maintenance`.
     pub fn is_node_in(&self, name: &str, mode: &str) -> bool {
         self.rm().named("node").any(|node| base::text::same_name(node.text("name"), name) && node.is_on(mode))
     }
 
-    /// Switches one of these two.
+    /// Turns a node's `standby` or `maintenance` mode on or off.
     pub fn set_node(&mut self, name: &str, mode: &str, on: bool) {
         if self.is_node_in(name, mode) == on {
             return;
@@ -129,7 +130,7 @@ impl Draft {
         rm.take(|node| is_it(node) && node.attributes().count() == 1);
     }
 
-    /// Sets an attribute of `op-defaults`, or takes it away where `value` is empty.
+    /// Sets an attribute of `op-defaults`, or removes it if `value` is empty.
     pub fn set_op_default(&mut self, name: &str, value: &str) {
         let rm = self.rm_mut();
         if rm.named("op-defaults").next().is_none() {

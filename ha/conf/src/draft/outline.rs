@@ -1,4 +1,5 @@
-//! What those may know of cluster.conf who only look. Any parameter of an agent may be a password, so only what is known to be none stays.
+//! A redacted cluster.conf for read-only users. Any agent parameter could be a password, so only attributes known to be safe are
+//! included.
 
 use super::{Draft, Element};
 use crate::rm::{ELEMENTS, Kind};
@@ -8,7 +9,7 @@ fn with(element: &Element, stays: impl Fn(&str) -> bool) -> Element {
     attributes.fold(Element::new(element.tag()), |new, (name, value)| new.with(name, value))
 }
 
-/// One of rgmanager's resources: its attributes are its parameters.
+/// Redacts an rgmanager resource, whose attributes are its parameters.
 fn resource(element: &Element) -> Element {
     let (kind, service) = (Kind::of(element.tag()), Kind::of("service"));
     let stays = |name: &str| match element.tag() {
@@ -36,7 +37,7 @@ fn part(element: &Element) -> Element {
 }
 
 impl Draft {
-    /// A cluster.conf with the names of its nodes, and its services without their parameters.
+    /// Returns a cluster.conf that contains only the nodes' names and the services without their parameters.
     pub fn outline(&self) -> Result<String, String> {
         let node = |node| with(node, |name| matches!(name, "name" | "nodeid" | "votes"));
         let nodes = self.nodes().map(node).fold(Element::new("clusternodes"), Element::around);

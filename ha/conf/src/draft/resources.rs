@@ -1,36 +1,36 @@
-//! Primitives, groups and clones come, go, and are put into each other.
+//! Adds, removes and nests primitives, groups and clones.
 
 use super::constraints::is_constraint;
 use super::{Draft, Element};
 use crate::rm::{CLONE, PROMOTABLE};
 
-/// Where in a group new members go.
+/// The position of new members in a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Beside<'a> {
-    /// Behind all others.
+    /// At the end.
     End,
     /// Before this member.
     Before(&'a str),
-    /// Behind this one.
+    /// After this member.
     After(&'a str),
 }
 
-/// Whether it is a primitive, a group or a clone.
+/// Whether `element` is a primitive, a group or a clone.
 pub fn is_resource(element: &Element) -> bool {
     matches!(element.tag(), "primitive" | "group") || is_clone(element)
 }
 
-/// Whether it is a clone, by either name.
+/// Whether `element` is a `clone` or a `master`.
 pub fn is_clone(element: &Element) -> bool {
     matches!(element.tag(), "clone" | "master")
 }
 
-/// Whether a meta attribute is one that only clones have.
+/// Whether a meta attribute applies only to clones.
 pub fn is_clone_attribute(name: &str) -> bool {
     CLONE.contains(&name) || PROMOTABLE.contains(&name)
 }
 
-/// The resources in `element`, each before those that are in it.
+/// Returns the resources nested in `element`, parents before their children.
 pub fn within(element: &Element) -> Vec<&Element> {
     let own = element.children().filter(|child| is_resource(child));
     own.flat_map(|child| std::iter::once(child).chain(within(child))).collect()
@@ -49,7 +49,8 @@ fn find_mut<'a>(element: &'a mut Element, id: &str) -> Option<&'a mut Element> {
     if next.id() == id { Some(next) } else { find_mut(next, id) }
 }
 
-/// Takes a resource out of `element`, and the groups and clones that it leaves empty; the ids of these come into `emptied`.
+/// Removes a resource from `element` and returns it. Also removes the groups and clones that become empty, and adds their IDs to
+/// `emptied`.
 fn extract(element: &mut Element, id: &str, emptied: &mut Vec<String>) -> Option<Element> {
     if let Some(taken) = element.take(|child| is(child, id)).pop() {
         return Some(taken);
@@ -69,7 +70,8 @@ fn missing(id: &str) -> String {
 }
 
 impl Draft {
-    /// The resource `id` behind those that it is in, the outermost first; nothing where it is not there.
+    /// Returns the path from the outermost enclosing resource down to resource `id`. The path is empty if the resource does not
+    /// exist.
     pub fn way_to(&self, id: &str) -> Vec<&Element> {
         let (mut way, mut at) = (Vec::new(), self.rm());
         while let Some(next) = at.children().find(|child| holds(child, id)) {
@@ -82,28 +84,28 @@ impl Draft {
         way
     }
 
-    /// A primitive, group or clone.
+    /// Looks up a primitive, group or clone.
     pub fn resource(&self, id: &str) -> Option<&Element> {
         self.way_to(id).pop()
     }
 
-    /// The same, to be changed.
+    /// Looks up a primitive, group or clone for editing.
     pub fn resource_mut(&mut self, id: &str) -> Result<&mut Element, String> {
         self.resource(id).ok_or_else(|| missing(id))?;
         find_mut(self.rm_mut(), id).ok_or_else(|| missing(id))
     }
 
-    /// The group or clone that it is in.
+    /// Returns the group or clone that directly contains resource `id`.
     pub fn parent(&self, id: &str) -> Option<&Element> {
         self.way_to(id).into_iter().nth_back(1)
     }
 
-    /// The clone that it is, or is in.
+    /// Returns the clone that contains resource `id`, or the resource itself if it is a clone.
     pub fn clone_of(&self, id: &str) -> Option<&Element> {
         self.way_to(id).into_iter().find(|element| is_clone(element))
     }
 
-    /// Whether one of rgmanager's services has that name, with its kind before it or without.
+    /// Whether an rgmanager service is called `name`, with or without its type prefix.
     pub fn has_tree(&self, name: &str) -> bool {
         self.rm().children().filter(|child| matches!(child.tag(), "service" | "vm")).any(|tree| {
             let own = tree.get("name").unwrap_or(tree.text("ref"));
@@ -119,21 +121,21 @@ impl Draft {
             || self.constraints().iter().any(|(own, _)| own == id)
     }
 
-    /// `wanted`, with a number behind it where it is used.
+    /// Returns `wanted`, with a numeric suffix if that ID is already in use.
     pub fn free_id(&self, wanted: &str) -> String {
         let mut all = std::iter::once(wanted.to_owned()).chain((1..).map(|n| format!("{wanted}-{n}")));
         all.find(|id| !self.is_used(id)).unwrap_or_default()
     }
 
-    /// Puts a resource behind the others, and before the constraints that follow them.
+    /// Adds a resource after the existing resources and before any trailing constraints.
     pub fn add(&mut self, resource: Element) {
         let rm = self.rm_mut();
         let last = rm.children().enumerate().filter(|(_, child)| !is_constraint(child)).last();
         rm.insert(last.map_or(0, |(at, _)| at + 1), resource);
     }
 
-    /// Takes a resource away with all that is in it, with what is empty without it, and with the constraints that name any of
-    /// these. Gives the ids of the constraints.
+    /// Deletes a resource, its children, any parents that become empty, and the constraints that refer to any of these. Returns
+    /// the IDs of the deleted constraints.
     pub fn delete(&mut self, id: &str) -> Result<Vec<String>, String> {
         let mut gone = vec![id.to_owned()];
         let taken = extract(self.rm_mut(), id, &mut gone).ok_or_else(|| missing(id))?;
@@ -141,14 +143,14 @@ impl Draft {
         Ok(self.remove_constraints_of(&gone))
     }
 
-    /// Moves primitives into a group, which is made where there is none. Gives the constraints that went with groups which are
-    /// empty now.
+    /// Moves primitives into a group, creating the group if necessary. Returns the IDs of the constraints that were deleted
+    /// together with groups that became empty.
     pub fn group(&mut self, group: &str, members: &[&str], beside: Beside) -> Result<Vec<String>, String> {
         if self.resource(group).is_none() {
             self.add(Element::new("group").with("id", group));
         }
         let (mut taken, mut emptied) = (Vec::new(), Vec::new());
-        // A group that gets all of its members anew is not to go meanwhile.
+        // A placeholder prevents the group from being deleted as empty while all its members are moved.
         self.resource_mut(group)?.push(Element::new("primitive"));
         for id in members {
             taken.push(extract(self.rm_mut(), id, &mut emptied).ok_or_else(|| missing(id))?);
@@ -171,7 +173,8 @@ impl Draft {
         Ok(self.remove_constraints_of(&emptied))
     }
 
-    /// Takes a resource out of its group or clone. Gives the constraints that went with what is empty now.
+    /// Moves a resource out of its group or clone. Returns the IDs of the constraints that were deleted together with parents
+    /// that became empty.
     pub fn release(&mut self, id: &str) -> Result<Vec<String>, String> {
         let mut emptied = Vec::new();
         let taken = extract(self.rm_mut(), id, &mut emptied).ok_or_else(|| missing(id))?;
@@ -179,7 +182,7 @@ impl Draft {
         Ok(self.remove_constraints_of(&emptied))
     }
 
-    /// Puts `clone` around a resource. Constraints of what is in it are the clone's from now on.
+    /// Wraps a resource in `clone`, and redirects the constraints on the wrapped resources to the clone.
     pub fn wrap(&mut self, id: &str, clone: Element) -> Result<(), String> {
         let own = clone.id().to_owned();
         let element = self.resource_mut(id)?;
@@ -189,7 +192,7 @@ impl Draft {
         Ok(())
     }
 
-    /// Gives a resource another id, in its constraints too.
+    /// Changes a resource's ID and updates its constraints.
     pub fn rename(&mut self, id: &str, new: &str) -> Result<(), String> {
         self.resource_mut(id)?.set("id", new);
         self.retarget(id, new);
