@@ -1,4 +1,5 @@
-//! What is found while a configuration is read: all of its problems at once, what has no effect, and what can never work.
+//! Collects the diagnostics for a configuration: all its errors, notes on settings without effect, and warnings about settings
+//! that cannot work.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -7,25 +8,25 @@ use base::nearest;
 use roxmltree::Node;
 use serde::Serialize;
 
-/// Problems that are told at most.
+/// The maximum number of problems that are reported.
 pub const PROBLEMS_MAX: usize = 100;
-/// Letters of a wrong value that are told.
+/// The maximum number of characters of an invalid value that a message quotes.
 const SHOWN_MAX: usize = 40;
 
-/// Something wrong in a cluster.conf.
+/// A diagnostic for a position in cluster.conf.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, thiserror::Error)]
 #[error("line {line}, column {column}: {message}")]
 pub struct Problem {
-    /// From 1 on.
+    /// The line number, starting at 1.
     pub line: u32,
-    /// From 1 on.
+    /// The column number, starting at 1.
     pub column: u32,
-    /// What is wrong, and what would be right.
+    /// What is wrong, and what is expected instead.
     pub message: String,
 }
 
 impl Problem {
-    /// At the byte `offset` of `text`.
+    /// Creates a problem at byte `offset` of `text`.
     pub(crate) fn at(text: &str, offset: usize, message: String) -> Problem {
         let before = text.get(..offset).unwrap_or(text);
         let number = |n: usize| u32::try_from(n).unwrap_or(u32::MAX).saturating_add(1);
@@ -35,24 +36,24 @@ impl Problem {
     }
 }
 
-/// Collects them.
+/// Accumulates problems, notes and warnings.
 #[derive(Default)]
 pub(crate) struct Findings {
     problems: Vec<(usize, String)>,
     more: bool,
     notes: Vec<(usize, String)>,
     warnings: Vec<(usize, String)>,
-    /// Attributes that somewhere have a wrong number.
+    /// The names of attributes that have an invalid number somewhere in the file.
     spoiled: BTreeSet<String>,
 }
 
 impl Findings {
-    /// Whether one of these numbers is wrong somewhere: then nothing follows from all of them together.
+    /// Whether any of these numeric attributes is invalid somewhere. If so, checks that combine their values are meaningless.
     pub fn spoiled(&self, names: &[&str]) -> bool {
         names.iter().any(|name| self.spoiled.contains(*name))
     }
 
-    /// What is at the byte `at` is wrong.
+    /// Records an error at byte offset `at`.
     pub fn problem(&mut self, at: usize, message: impl Into<String>) {
         self.more |= self.problems.len() >= PROBLEMS_MAX;
         if !self.more {
@@ -60,13 +61,14 @@ impl Findings {
         }
     }
 
-    /// `; is it votes?` where a known word is near. Looked for only while problems are told.
+    /// Returns a hint such as `; is it votes?` if a known word is similar to `name`. Skips the search once the limit on problems
+    /// is reached.
     pub fn hint<'a>(&self, name: &str, known: impl Iterator<Item = &'a str>) -> String {
         let near = if self.problems.len() < PROBLEMS_MAX { nearest(name, known) } else { None };
         near.map_or(String::new(), |k| format!("; is it {k}?"))
     }
 
-    /// What is at the byte `at` has no effect.
+    /// Notes that the setting at byte offset `at` has no effect.
     pub fn note(&mut self, at: usize, message: impl Into<String>) {
         if self.notes.len() < PROBLEMS_MAX {
             self.notes.push((at, message.into()));
@@ -77,14 +79,14 @@ impl Findings {
         self.warnings.len() < PROBLEMS_MAX
     }
 
-    /// What is at the byte `at` is accepted, and does not do what it is there for.
+    /// Warns that the setting at byte offset `at` is accepted but does not serve its purpose.
     pub fn warn(&mut self, at: usize, message: impl Into<String>) {
         if self.has_room_for_warning() {
             self.warnings.push((at, message.into()));
         }
     }
 
-    /// The notes and the warnings, or the problems where there are any, in the order of the text.
+    /// Returns the notes and warnings, or the problems if there are any, in file order.
     pub fn finish(mut self, text: &str) -> Result<(Vec<Problem>, Vec<Problem>), Vec<Problem>> {
         let place = |mut found: Vec<(usize, String)>| -> Vec<Problem> {
             found.sort();
@@ -100,7 +102,7 @@ impl Findings {
         Err(place(self.problems))
     }
 
-    /// An attribute that has to be there and say something.
+    /// Reads an attribute that must be present and non-empty.
     pub fn required<'a>(&mut self, node: Node<'a, '_>, name: &str) -> Option<&'a str> {
         let value = self.text(node, name);
         if node.attribute(name).is_none() {
@@ -109,7 +111,7 @@ impl Findings {
         value
     }
 
-    /// The same where it may be left out; one that is empty is as good as none.
+    /// Reads an optional attribute. An empty one counts as absent.
     pub fn optional<'a>(&mut self, node: Node<'a, '_>, name: &str) -> Option<&'a str> {
         if node.attribute(name)?.trim().is_empty() {
             self.note(place(node, name), format!("{name} has no effect: it is empty"));
@@ -118,7 +120,7 @@ impl Findings {
         self.text(node, name)
     }
 
-    /// An attribute that says something on one line, where it is there.
+    /// Reads an attribute which, if present, must be a single non-empty line.
     fn text<'a>(&mut self, node: Node<'a, '_>, name: &str) -> Option<&'a str> {
         let value = node.attribute(name)?;
         if value.trim().is_empty() {
@@ -132,7 +134,7 @@ impl Findings {
         Some(value)
     }
 
-    /// A whole number, where it is there.
+    /// Reads an optional integer attribute within the range `right`.
     pub fn number(&mut self, node: Node, name: &str, right: RangeInclusive<u32>) -> Option<u32> {
         let value = node.attribute(name)?;
         let number = digits(value.trim()).filter(|n| right.contains(n));
@@ -145,7 +147,7 @@ impl Findings {
         number
     }
 
-    /// A switch in any of its spellings, where it is there.
+    /// Reads an optional boolean attribute in any of its spellings.
     pub fn flag(&mut self, node: Node, name: &str) -> Option<bool> {
         let value = node.attribute(name)?;
         let flag = match value.trim().to_ascii_lowercase().as_str() {
@@ -159,7 +161,7 @@ impl Findings {
         flag
     }
 
-    /// A time in heartbeat's manner, where it is there: seconds, or with a unit behind it. Milliseconds.
+    /// Reads an optional duration in Heartbeat's syntax: seconds, or a number with a unit. Returns milliseconds.
     pub fn time(&mut self, node: Node, name: &str) -> Option<u32> {
         let value = node.attribute(name)?;
         let word = value.trim();
@@ -181,22 +183,22 @@ impl Findings {
     }
 }
 
-/// A number of digits alone (`+1` is none).
+/// Parses a number that consists only of digits, so `+1` is rejected.
 fn digits(word: &str) -> Option<u32> {
     word.bytes().all(|b| b.is_ascii_digit()).then(|| word.parse().ok()).flatten()
 }
 
-/// Where an element begins.
+/// Returns an element's byte offset.
 pub(crate) fn start(node: Node) -> usize {
     node.range().start
 }
 
-/// Where an attribute begins; its element where it is not there.
+/// Returns an attribute's byte offset, or its element's if the attribute is absent.
 pub(crate) fn place(node: Node, name: &str) -> usize {
     node.attribute_node(name).map_or_else(|| start(node), |a| a.range().start)
 }
 
-/// A value in quotes, shortened.
+/// Quotes and truncates a value for a message.
 pub(crate) fn shown(value: &str) -> String {
     if value.chars().nth(SHOWN_MAX).is_none() {
         return format!("{value:?}");

@@ -1,11 +1,12 @@
-//! The formats of a cluster that people know.
+//! The standard cluster file and disk formats.
 //!
-//! - cluster.conf, RHCS's XML, as types ([`parse`], [`write()`]). Every unknown or contradictory setting is a problem with its
-//!   line and column, all of them at once; what has no effect here is said ([`read`]); the `rm` section is kept as it is.
-//! - The services in that section ([`rm`]).
-//! - Its changes as text, by ccs_tool's rules ([`add_node`], [`update`]), and those of services and fencing ([`draft`]).
-//! - The quorum disk ([`qdisk`]), and what it remembers for the cluster ([`memory`]).
-//! - The API of fence agents ([`agent`]).
+//! - cluster.conf, the XML of RHCS, as types ([`parse`], [`write()`]). All unknown or contradictory settings are reported
+//!   together, with line and column. [`read`] also reports settings that have no effect in Plinth. The `rm` section is kept
+//!   verbatim.
+//! - The services in the `rm` section ([`rm`]).
+//! - Text edits that follow ccs_tool's rules ([`add_node`], [`update`]), and edits of services and fencing ([`draft`]).
+//! - The quorum disk ([`qdisk`]), and the cluster state that is stored on it ([`memory`]).
+//! - The fence agent API ([`agent`]).
 
 pub mod agent;
 mod devices;

@@ -1,4 +1,4 @@
-//! What `ccs_tool lsnode` and `lsfence` print, and what `ccs_tool update` says.
+//! The output of `ccs_tool lsnode`, `lsfence` and `update`.
 
 use std::fmt::Write;
 
@@ -8,7 +8,7 @@ use crate::edit::{EditError, section};
 use crate::xml::{named, open};
 use crate::{ClusterConf, Problem, parse};
 
-/// `ccs_tool lsnode`, with `-v` where `verbose`.
+/// Formats the output of `ccs_tool lsnode`. `verbose` corresponds to `-v`.
 pub fn list_nodes(text: &str, verbose: bool) -> Result<String, EditError> {
     let document = open(text).map_err(EditError::Malformed)?;
     let root = document.root_element();
@@ -46,7 +46,7 @@ pub fn list_nodes(text: &str, verbose: bool) -> Result<String, EditError> {
     Ok(out)
 }
 
-/// `ccs_tool lsfence`, with `-v` where `verbose`.
+/// Formats the output of `ccs_tool lsfence`. `verbose` corresponds to `-v`.
 pub fn list_fences(text: &str, verbose: bool) -> Result<String, EditError> {
     let document = open(text).map_err(EditError::Malformed)?;
     let mut out = "Name             Agent\n".to_owned();
@@ -60,34 +60,34 @@ pub fn list_fences(text: &str, verbose: bool) -> Result<String, EditError> {
     Ok(out)
 }
 
-/// The attributes but `name` and `told`, on a line of their own; nothing where there are none.
+/// Formats all attributes except `name` and those in `told` as one line. Returns an empty string if there are none.
 fn properties(node: Node, prefix: &str, told: &[&str]) -> String {
     let rest = node.attributes().filter(|a| a.name() != "name" && !told.contains(&a.name()));
     let all: String = rest.map(|a| format!(" {}={}", a.name(), a.value())).collect();
     if all.is_empty() { all } else { format!("{prefix}{all}\n") }
 }
 
-/// A configuration that may take the place of another.
+/// A configuration that is a valid replacement for the current one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Update {
-    /// The version that was.
+    /// The previous version.
     pub from: u64,
-    /// The new one.
+    /// The new configuration.
     pub conf: ClusterConf,
 }
 
 impl std::fmt::Display for Update {
-    /// What ccs_tool says when all nodes have it.
+    /// Prints ccs_tool's message for an update that has reached all nodes.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         writeln!(f, "Config file updated from version {} to {}\n", self.from, self.conf.version)?;
         f.write_str("Update complete.")
     }
 }
 
-/// Why a configuration does not take the place of another.
+/// Why a configuration cannot replace the current one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UpdateError {
-    /// Its version is not greater: somebody else changed the file, or it was forgotten.
+    /// The version is not greater: either someone else changed the file, or the user forgot to increment it.
     #[error(
         "Proposed updated config file does not have greater version number.\n  Current config_version :: {current}\n  \
          Proposed config_version:: {proposed}\n\nFailed to update config file."
@@ -98,7 +98,7 @@ pub enum UpdateError {
         /// The version of the new file.
         proposed: u64,
     },
-    /// It is about another cluster.
+    /// The file is for a different cluster.
     #[error(
         "Cluster names for current and update configs do not match.\n  Current cluster name:: <{current}>\n  \
          Proposed update name:: <{proposed}>\n\nFailed to update config file."
@@ -109,7 +109,7 @@ pub enum UpdateError {
         /// The name in the new file.
         proposed: String,
     },
-    /// It is not in order.
+    /// The file is invalid.
     #[error("{}\n\nFailed to update config file.", lines(.0))]
     Problems(Vec<Problem>),
 }
@@ -118,7 +118,7 @@ fn lines(problems: &[Problem]) -> String {
     problems.iter().map(Problem::to_string).collect::<Vec<_>>().join("\n")
 }
 
-/// `ccs_tool update`: whether `proposed` may take the place of `current`.
+/// Checks whether `proposed` may replace `current` (`ccs_tool update`).
 pub fn update(current: &ClusterConf, proposed: &str) -> Result<Update, UpdateError> {
     let conf = parse(proposed).map_err(UpdateError::Problems)?;
     if conf.name != current.name {

@@ -1,18 +1,19 @@
-//! What a quorum disk remembers for the cluster: Plinth's own, in the part of each slot's block that qdiskd leaves alone.
+//! Cluster state that is stored on the quorum disk. This Plinth extension uses the part of each slot's block that qdiskd does not
+//! touch.
 //!
 //! ```text
 //! a slot's block   0        512                2304               4096
 //!                  │ status │ a memory         │ another          │
 //! ```
 //!
-//! A write of a whole block may tear between sectors. So a new memory takes the place of the older one of two, and the other
-//! one is still whole. The one of the greatest order among all slots is what the disk remembers.
+//! A block write may be torn between sectors. Each slot therefore holds two records ("memories"), and a new record overwrites the
+//! older one, which leaves the other intact. The current state is the record with the highest `order` among all slots.
 
 use base::crc32::crc32;
 
-/// Bytes that are remembered at most.
+/// The maximum payload of a record, in bytes.
 pub const MEMORY_BYTES_MAX: usize = PLACE_BYTES - HEAD_BYTES;
-/// Bytes of a block that a status and both memories take.
+/// The number of bytes in a block that the status and both records occupy.
 pub const BLOCK_BYTES: usize = FIRST + 2 * PLACE_BYTES;
 
 const FIRST: usize = 512;
@@ -20,19 +21,20 @@ const PLACE_BYTES: usize = 1792;
 const HEAD_BYTES: usize = 28;
 const MAGIC: u32 = 0x504c_4d31;
 
-/// See the module.
+/// One record of cluster state on the quorum disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// When the disk was made (its header says so): a memory from before does not count.
+    /// The creation time from the disk's header. Records left over from before the disk was formatted are ignored.
     pub made_s: u64,
-    /// Grows with each new one.
+    /// A sequence number that increases with each new record.
     pub order: u64,
-    /// What is remembered. At most [`MEMORY_BYTES_MAX`] bytes.
+    /// The payload, of at most [`MEMORY_BYTES_MAX`] bytes.
     pub bytes: Vec<u8>,
 }
 
 impl Memory {
-    /// Writes it into the block of a slot, to one of the two places. Nothing happens where the block or the place is too small.
+    /// Writes the record to the first or second position in a slot's block. Does nothing if the block is too small or the payload
+    /// is too large.
     pub fn put(&self, block: &mut [u8], second: bool) {
         let mut tail = Vec::with_capacity(PLACE_BYTES);
         tail.extend(self.made_s.to_le_bytes());
@@ -50,7 +52,8 @@ impl Memory {
         }
     }
 
-    /// The newer one of a slot's block, of a disk that was made then, and whether it is at the second place.
+    /// Returns the newer record in a slot's block, and whether it is in the second position. Considers only records for the disk
+    /// created at `made_s`.
     pub fn find(block: &[u8], made_s: u64) -> Option<(Memory, bool)> {
         let read = |second: bool| {
             let start = FIRST + usize::from(second) * PLACE_BYTES;

@@ -1,11 +1,11 @@
-//! The types. Where cluster.conf leaves something out, they hold what then applies.
+//! The types that represent cluster.conf. Omitted settings are filled in with their defaults.
 
 use std::collections::BTreeMap;
 
 use base::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Attributes of a device, as fence agents get them: `key=value` lines.
+/// A device's attributes, which fence agents receive as `key=value` lines.
 pub type Parameters = BTreeMap<String, String>;
 
 /// A whole cluster.conf.
@@ -16,21 +16,21 @@ pub struct ClusterConf {
     pub name: String,
     /// `cluster/@config_version`.
     pub version: u64,
-    /// Nodes in the order of the file.
+    /// The nodes in file order.
     pub nodes: Vec<ClusterNode>,
-    /// `fencedevices`, by name. `agent` is among the parameters, the name is not.
+    /// `fencedevices`, by name. The parameters include `agent` but not `name`.
     pub devices: BTreeMap<String, Parameters>,
     /// `cman`.
     pub cman: Cman,
-    /// `cman/multicast/@addr`: shown, as there is no multicast here.
+    /// `cman/multicast/@addr`. Only displayed, because Plinth does not use multicast.
     pub multicast: Option<String>,
-    /// `totem` and `heartbeat`; none where they are not given.
+    /// `totem` and `heartbeat`. Omitted timers are `None`.
     pub timers: Timers,
     /// `fence_daemon`.
     pub fence_daemon: FenceDaemon,
     /// `quorumd`.
     pub quorumd: Option<Quorumd>,
-    /// The `rm` section as it stands, for the service manager.
+    /// The verbatim `rm` section, for the service manager.
     pub rm: Option<String>,
 }
 
@@ -41,11 +41,11 @@ pub struct ClusterNode {
     pub id: NodeId,
     /// `@name`: a host name or an address.
     pub name: String,
-    /// `@votes`, 1 where not given.
+    /// `@votes`, 1 by default.
     pub votes: u32,
-    /// Further addresses (`altname/@name`).
+    /// Additional addresses (`altname/@name`).
     pub alternatives: Vec<String>,
-    /// `fence/method`, in order: the next is tried where one fails.
+    /// `fence/method`, in order. If a method fails, the next one is tried.
     pub methods: Vec<Method>,
     /// `unfence/device`: run with `on` when the node joins.
     pub unfence: Vec<MethodDevice>,
@@ -56,14 +56,14 @@ pub struct ClusterNode {
 pub struct Method {
     /// `@name`.
     pub name: String,
-    /// In order.
+    /// The devices in the order in which they run.
     pub devices: Vec<MethodDevice>,
 }
 
-/// `device` within a method: a fence device with parameters of this node.
+/// `device` within a method: a fence device with node-specific parameters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MethodDevice {
-    /// `@name`: which of `fencedevices`.
+    /// `@name`: refers to an entry in `fencedevices`.
     pub name: String,
     /// All of its other attributes.
     pub parameters: Parameters,
@@ -74,7 +74,7 @@ pub struct MethodDevice {
 #[serde(default)]
 #[allow(missing_docs)]
 pub struct Cman {
-    /// Device included.
+    /// Includes the quorum device's votes.
     pub expected_votes: Option<u32>,
     pub two_node: bool,
     pub wait_for_all: Option<bool>,
@@ -82,15 +82,15 @@ pub struct Cman {
     /// Milliseconds.
     pub last_man_standing_window: Option<u32>,
     pub auto_tie_breaker: bool,
-    /// Quorum is computed anew from the votes that are left after a node was fenced, as guides show it. Ours; on unless
-    /// turned off.
+    /// Whether quorum is recalculated from the remaining votes after a node is fenced, as published guides show. A Plinth
+    /// extension, on by default.
     pub lower_after_fence: Option<bool>,
     pub port: Option<u16>,
-    /// Instead of the one that follows from the name.
+    /// Overrides the ID that is derived from the cluster name.
     pub cluster_id: Option<u16>,
 }
 
-/// Times, milliseconds.
+/// Membership timers, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs)]
@@ -105,18 +105,18 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// After so long a silent node is dead: heartbeat's `deadtime` and totem's `token` are the same. Where neither is there, it is
-    /// cman's token.
+    /// The timeout after which a silent node is declared dead. Heartbeat's `deadtime` and totem's `token` are equivalent. The
+    /// default is cman's token timeout.
     pub fn dead_after(&self) -> u32 {
         self.deadtime.or(self.token).unwrap_or(TOKEN_DEFAULT_MS).max(1)
     }
 
-    /// Signs of life come so often at least: three of them may be lost.
+    /// The longest heartbeat interval that is used, so that three heartbeats may be lost.
     pub fn keepalive_max(&self) -> u32 {
         (self.dead_after() / 4).max(1)
     }
 
-    /// What there is to say of a `keepalive` that is longer.
+    /// Returns a message if `keepalive` exceeds that longest interval.
     pub fn rare(&self) -> Option<String> {
         let (dead, most) = (self.dead_after(), self.keepalive_max());
         let keepalive = self.keepalive.filter(|&keepalive| keepalive > most)?;
@@ -134,16 +134,16 @@ pub struct FenceDaemon {
     pub post_fail_delay: u32,
     /// Seconds that nodes have to join at the start before they are fenced; [`FenceDaemon::FOREVER`] for `-1`.
     pub post_join_delay: u32,
-    /// Seconds between a failed attempt and the next, for somebody to acknowledge by hand.
+    /// Seconds between a failed attempt and the next, during which an operator can acknowledge the fence manually.
     pub override_time: u32,
-    /// `clean_start`: nodes that were never seen are taken to be off.
+    /// `clean_start`: nodes that have never been seen are assumed to be off.
     pub clean_start: bool,
     /// `skip_undefined`: like `clean_start`, for nodes without a method.
     pub skip_undefined: bool,
 }
 
 impl FenceDaemon {
-    /// Nodes that never joined are waited for without end.
+    /// Wait indefinitely for nodes that have never joined.
     pub const FOREVER: u32 = u32::MAX;
 }
 
@@ -163,34 +163,34 @@ impl Default for FenceDaemon {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Quorumd {
-    /// `@interval`, seconds, between two reads and writes.
+    /// `@interval`: seconds between read/write cycles.
     pub interval: u32,
-    /// `@tko`: intervals missed until a node is dead.
+    /// `@tko`: the number of missed intervals after which a node is declared dead.
     pub tko: u32,
-    /// `@tko_up`: intervals seen until a node is there.
+    /// `@tko_up`: the number of intervals in which a node must be seen before it is declared online.
     pub tko_up: u32,
     /// `@upgrade_wait`: intervals with a sufficient score before a node bids to be master.
     pub upgrade_wait: u32,
     /// `@master_wait`: intervals that a bid waits for the others' votes.
     pub master_wait: u32,
-    /// `@votes`; n-1 where not given ([`ClusterConf::device_votes`]).
+    /// `@votes`. Defaults to the number of nodes minus one ([`ClusterConf::device_votes`]).
     pub votes: Option<u32>,
-    /// `@min_score`; (sum + 1) / 2 where not given ([`Quorumd::score_needed`]).
+    /// `@min_score`. Defaults to (sum of scores + 1) / 2 ([`Quorumd::score_needed`]).
     pub min_score: Option<u32>,
     /// `@label`.
     pub label: Option<String>,
-    /// `@device`: any device of the registry.
+    /// `@device`: any device in the device registry.
     pub device: Option<String>,
-    /// `@witness`: in place of a disk, the machine that decides who has the votes: `HOST` or `HOST:PORT`. Of the others, only
-    /// `votes` has a meaning with it.
+    /// `@witness`: the `HOST` or `HOST:PORT` of a witness that assigns the votes instead of a disk. With a witness, `votes` is
+    /// the only other attribute that applies.
     pub witness: Option<String>,
-    /// `@master_wins`: only the master's side has the device's votes, which it has here in any case.
+    /// `@master_wins`: only the master's partition gets the device's votes. Plinth behaves this way regardless.
     pub master_wins: bool,
-    /// `@allow_kill`: nodes that stopped writing are put out of the cluster.
+    /// `@allow_kill`: nodes that stop writing to the disk are evicted.
     pub allow_kill: bool,
     /// `@reboot`: a node whose score falls too low stops.
     pub reboot: bool,
-    /// Its heuristics.
+    /// The `heuristic` elements.
     pub heuristics: Vec<Heuristic>,
 }
 
@@ -200,14 +200,14 @@ impl Default for Quorumd {
     }
 }
 
-/// cman's token timeout (cman(5)): what a silent node has where the file says nothing. qdiskd's defaults follow from it, too.
+/// cman's token timeout (cman(5)), which applies if cluster.conf sets none. qdiskd's defaults are also derived from it.
 pub const TOKEN_DEFAULT_MS: u32 = 10_000;
 
-/// Intervals that anything of a quorum disk is counted in.
+/// The upper limit for quorum disk settings that are counted in intervals.
 pub(crate) const INTERVALS_MAX: u32 = 10_000;
 
 impl Quorumd {
-    /// With these, and what follows from them (qdisk(5), 3.1).
+    /// Creates settings with the given `interval` and `tko`, and the defaults derived from them (qdisk(5), 3.1).
     pub fn timed(interval: u32, tko: u32) -> Quorumd {
         let tko_up = (tko / 3).max(2);
         Quorumd {
@@ -228,14 +228,14 @@ impl Quorumd {
         }
     }
 
-    /// qdiskd's `tko` where it is not given: half of the intervals that fit in the token timeout. (qdiskd itself counts
-    /// seconds, which fits an interval of 1 alone.)
+    /// qdiskd's default `tko`: half the number of intervals that fit in the token timeout. qdiskd itself counts seconds, which is
+    /// correct only for an interval of 1.
     pub(crate) fn default_tko(interval: u32, token_ms: u32) -> u32 {
         let intervals = token_ms / interval.max(1).saturating_mul(1000).max(1);
         (intervals.saturating_sub(1) / 2).max(1)
     }
 
-    /// Milliseconds until another node is master after the master died. The token timeout has to be longer.
+    /// Milliseconds from the master's death until another node is master. The token timeout must be longer.
     pub fn recovery_ms(&self) -> u64 {
         let intervals = u64::from(self.tko) + u64::from(self.master_wait) + u64::from(self.upgrade_wait);
         u64::from(self.interval) * intervals * 1000
@@ -251,7 +251,7 @@ impl Quorumd {
 /// `heuristic`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heuristic {
-    /// `@program`, run by a shell; 0 is alive.
+    /// `@program`, run by a shell. Exit code 0 means alive.
     pub program: String,
     /// `@score`.
     pub score: u32,
@@ -262,8 +262,8 @@ pub struct Heuristic {
 }
 
 impl Heuristic {
-    /// `interval` and `tko` where they are not given: as many tries as fit into the seconds that the quorum disk has for a node
-    /// that does not write (qdisk(5), 3.2).
+    /// Returns the default `interval` and `tko`: as many attempts as fit in `patience`, the number of seconds for which the
+    /// quorum disk tolerates a node that does not write (qdisk(5), 3.2).
     pub(crate) fn timed(patience: u32) -> (u32, u32) {
         let interval = match patience {
             0..=4 => 1,
@@ -277,7 +277,7 @@ impl Heuristic {
 }
 
 impl ClusterNode {
-    /// One vote, one address, no way to fence it.
+    /// Creates a node with one vote, one address and no fence method.
     pub fn new(id: u32, name: &str) -> ClusterNode {
         ClusterNode {
             id: NodeId(id),
@@ -290,7 +290,7 @@ impl ClusterNode {
     }
 }
 
-/// Whether two names mean one host: whatever the case of their letters, and one of them may lack the domain.
+/// Whether two names refer to the same host. Ignores case, and allows one name to omit the domain.
 pub fn is_same_host(one: &str, other: &str) -> bool {
     let is_address = |name: &str| name.parse::<std::net::IpAddr>().is_ok();
     if is_address(one) || is_address(other) {
@@ -303,17 +303,17 @@ pub fn is_same_host(one: &str, other: &str) -> bool {
 }
 
 impl ClusterConf {
-    /// The node of that id.
+    /// Looks up a node by ID.
     pub fn node(&self, id: NodeId) -> Option<&ClusterNode> {
         self.nodes.iter().find(|n| n.id == id)
     }
 
-    /// The node of that name or address.
+    /// Looks up a node by name or address.
     pub fn node_named(&self, name: &str) -> Option<&ClusterNode> {
         self.nodes.iter().find(|n| n.name == name || n.alternatives.iter().any(|a| a == name))
     }
 
-    /// The node that a host of that name is: with or without its domain, where only one can be meant.
+    /// Looks up a node by host name. The domain may be omitted if the result is unambiguous.
     pub fn node_of_host(&self, host: &str) -> Option<&ClusterNode> {
         self.node_named(host).or_else(|| {
             let mut found = self.nodes.iter().filter(|node| {
@@ -324,7 +324,7 @@ impl ClusterConf {
         })
     }
 
-    /// Votes of the quorum disk; none where there is none.
+    /// Returns the quorum disk's votes, or `None` if there is no quorum disk.
     pub fn device_votes(&self) -> Option<u32> {
         let others = u32::try_from(self.nodes.len()).unwrap_or(u32::MAX).saturating_sub(1);
         self.quorumd.as_ref().map(|q| q.votes.unwrap_or(others))
@@ -336,7 +336,7 @@ impl ClusterConf {
         nodes.saturating_add(self.device_votes().unwrap_or(0))
     }
 
-    /// cman's cluster id: a fold over the name, where none is given.
+    /// Returns cman's cluster ID: the configured one, or else a hash of the name.
     pub fn cluster_id(&self) -> u16 {
         let of_name = |name: &str| name.bytes().fold(0u32, |v, c| (v << 1).wrapping_add(u32::from(c))) as u16;
         self.cman.cluster_id.unwrap_or_else(|| of_name(&self.name))
@@ -363,7 +363,7 @@ mod tests {
 
     #[test]
     fn defaults_of_the_quorum_disk_fit_in_the_token_timeout() {
-        // qdisk(5): tko_up is floor(tko/3), master_wait floor(tko/2) and more than tko_up.
+        // qdisk(5): tko_up is floor(tko/3). master_wait is floor(tko/2), and greater than tko_up.
         let Quorumd { tko, tko_up, master_wait, upgrade_wait, .. } = Quorumd::timed(1, 10);
         assert_eq!((tko, tko_up, master_wait, upgrade_wait), (10, 3, 5, 2));
         assert_eq!(

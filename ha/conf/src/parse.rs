@@ -1,4 +1,5 @@
-//! Reading: every name is checked against the schema, every value where it is read, and all of it together by the rules.
+//! Parses cluster.conf. Names are checked against the schema, values as they are read, and their combination by the `rules`
+//! module.
 
 use std::collections::BTreeSet;
 
@@ -13,28 +14,28 @@ use crate::{
     Quorumd, Timers, rules,
 };
 
-/// The greatest number that RHCS's own tools hold.
+/// The largest number that the RHCS tools can represent.
 const NUMBER_MAX: u32 = i32::MAX as u32;
-/// Votes of one node or device.
+/// The maximum votes of one node or device.
 const VOTES_MAX: u32 = 255;
 
-/// A cluster.conf that is in order.
+/// The result of parsing a valid cluster.conf.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reading {
-    /// What it says.
+    /// The parsed configuration.
     pub conf: ClusterConf,
-    /// Settings that are accepted and have no effect here, or another one, with the reason.
+    /// Accepted settings that have no effect or a different effect in Plinth, each with the reason.
     pub notes: Vec<Problem>,
-    /// Nodes that nothing can fence, and fence devices that can never do it.
+    /// Nodes that cannot be fenced, and fence devices that can never succeed.
     pub warnings: Vec<Problem>,
 }
 
-/// Reads `text`; all of its problems, where there are any.
+/// Parses `text`. If it is invalid, returns all its problems.
 pub fn parse(text: &str) -> Result<ClusterConf, Vec<Problem>> {
     read(text).map(|r| r.conf)
 }
 
-/// Reads `text`, and says what in it has no effect, or can never fence.
+/// Parses `text`, and also reports settings that have no effect and devices that can never fence.
 pub fn read(text: &str) -> Result<Reading, Vec<Problem>> {
     let document = open(text).map_err(|p| vec![p])?;
     let root = document.root_element();
@@ -49,7 +50,7 @@ pub fn read(text: &str) -> Result<Reading, Vec<Problem>> {
     found.finish(text).map(|(notes, warnings)| Reading { conf, notes, warnings })
 }
 
-/// Whether all names in `node` are known. As deep as the schema at most.
+/// Checks all element and attribute names in `node` against the schema. Recurses no deeper than the schema.
 fn check(found: &mut Findings, node: Xml, schema: &Element) {
     let here = schema.name;
     if matches!(schema.rule, Rule::Foreign | Rule::Unused(_)) {
@@ -79,7 +80,7 @@ fn check(found: &mut Findings, node: Xml, schema: &Element) {
             None => found.problem(at, format!("{here} has no {}{hint}", shown(a.name()))),
         }
     }
-    // Elements, and attributes of those that may be in parts.
+    // Detects duplicate elements, and duplicate attributes of elements that may be repeated.
     let mut seen: BTreeSet<(&str, &str)> = BTreeSet::new();
     for child in node.children() {
         let text = child.is_text().then(|| child.text()).flatten().map_or("", str::trim);
@@ -234,7 +235,7 @@ fn cluster_node(found: &mut Findings, node: Xml) -> ClusterNode {
     read
 }
 
-/// A `fencedevice` or `device`. What it says goes to an agent line by line: no value may hold a line end.
+/// Parses a `fencedevice` or `device`. Values must not contain newlines, because the agent reads its parameters line by line.
 fn fence_device(found: &mut Findings, device: Xml) -> MethodDevice {
     let name = found.required(device, "name").unwrap_or_default().to_owned();
     let mut parameters = Parameters::new();
@@ -255,7 +256,7 @@ fn quorumd(found: &mut Findings, disk: Xml, token_ms: u32, nodes: usize) -> Quor
     let patience = interval * follows.tko.saturating_sub(1);
     let heuristics: Vec<_> = named(disk, "heuristic").map(|h| heuristic(found, h, patience)).collect();
     let votes = found.number(disk, "votes", 0..=VOTES_MAX);
-    // As qdiskd, which takes the least that can work.
+    // Like qdiskd, raise a value that is too small to the minimum that works.
     let mut intervals = |name, default: u32, least: u32, most: u32| {
         let given = found.number(disk, name, 0..=most).unwrap_or(default);
         if given < least {
@@ -268,7 +269,7 @@ fn quorumd(found: &mut Findings, disk: Xml, token_ms: u32, nodes: usize) -> Quor
     let upgrade_wait = intervals("upgrade_wait", follows.upgrade_wait, 1, INTERVALS_MAX);
     let after = tko_up + 1;
     let master_wait = intervals("master_wait", follows.master_wait.max(after), after, INTERVALS_MAX);
-    // qdisk(5): two nodes without heuristics and votes of the disk have it on, and nobody else has it.
+    // qdisk(5): master_wins defaults to on only for two nodes with no heuristics and no explicit disk votes.
     let simple = nodes == 2 && heuristics.is_empty();
     let alone = simple && votes.is_none() && disk.attribute("witness").is_none();
     let master_wins = found.flag(disk, "master_wins");
@@ -294,7 +295,7 @@ fn quorumd(found: &mut Findings, disk: Xml, token_ms: u32, nodes: usize) -> Quor
     }
 }
 
-/// Of a quorum disk that has so many seconds of `patience`.
+/// Parses a heuristic. `patience` is the number of seconds for which the quorum disk tolerates a node that does not write.
 fn heuristic(found: &mut Findings, node: Xml, patience: u32) -> Heuristic {
     let (interval, tko) = Heuristic::timed(patience);
     Heuristic {

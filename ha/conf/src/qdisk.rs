@@ -1,5 +1,4 @@
-//! The quorum disk as qdiskd writes it (RHCS 3.0.12, cman/qdisk/disk.h and disk.c; the tests hold blocks that its own code
-//! wrote).
+//! qdiskd's on-disk format (RHCS 3.0.12, cman/qdisk/disk.h and disk.c). The tests contain blocks that qdiskd's own code wrote.
 //!
 //! ```text
 //! 0                 block               2 block                     17 block      18 block
@@ -7,48 +6,48 @@
 //! └─ shared header (32 bytes) + data ; block = max(4096, sector); what is written at a time is one sector
 //! ```
 //!
-//! The shared header is little-endian and has two CRC-32: of itself with that field 0, and of the data. The data behind it is
-//! big-endian, but for the incarnation, which is in the byte order of the machine: little-endian here.
+//! The shared header is little-endian and has two CRC-32 checksums: one of the header itself, with that field zeroed, and one of
+//! the data. The data is big-endian, except for the incarnation, which is in host byte order (little-endian here).
 //!
-//! A slot says that its node lives when it is whole, belongs to that node, and was written again since it was last read
-//! ([`beat`]). Nothing else counts: not a torn slot, not an old one that comes back, not one that is seen for the first time.
+//! A slot proves that its node is alive only if it is intact, belongs to that node, and has been rewritten since it was last read
+//! ([`beat`]). A torn slot, a stale slot that reappears, and a slot that is read for the first time prove nothing.
 
 use std::time::Duration;
 
 use base::NodeId;
 use base::crc32::crc32;
 
-/// Nodes that have a place.
+/// The number of node slots on a quorum disk.
 pub const SLOTS: usize = 16;
-/// Bytes of a label: the field has 120, and mkqdisk leaves two of them.
+/// The maximum label length. The field has 120 bytes, of which mkqdisk leaves two unused.
 pub const LABEL_BYTES_MAX: usize = 118;
 
 const SHARED_MAGIC: u32 = 0x00de_bb1e;
 const SHARED_BYTES: usize = 32;
 const HEADER_MAGIC: u32 = 0xeb7a_62c2;
 const HEADER_BYTES: usize = 272;
-/// The header has the sector size in it.
+/// The header version that records the sector size.
 const VERSION_2: u32 = 0x389f_abc4;
 const HOST_FIELD: usize = 128;
 const LABEL_FIELD: usize = 120;
 const STATUS_MAGIC: u32 = 0x47ba_cef8;
 const STATUS_BYTES: usize = 80;
-/// What fits into seconds and microseconds; more of these than a second has are carried over.
+/// The longest duration that the seconds and microseconds fields can hold. Excess microseconds carry over into seconds.
 const DURATION_MAX: Duration = Duration::new(u32::MAX as u64, 999_999_000);
 
-/// Where things are on a device with that sector size.
+/// The on-disk layout for a given sector size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     sector: u32,
 }
 
 impl Layout {
-    /// None where no device has such sectors.
+    /// Returns `None` if `sector` is not a possible sector size.
     pub fn new(sector: u32) -> Option<Layout> {
         (sector.is_power_of_two() && (512..=65536).contains(&sector)).then_some(Layout { sector })
     }
 
-    /// Bytes that are read and written at a time.
+    /// The size of each read and write, in bytes.
     pub fn sector(&self) -> usize {
         self.sector as usize
     }
@@ -58,46 +57,46 @@ impl Layout {
         u64::from(self.sector.max(4096))
     }
 
-    /// Where the header is.
+    /// The header's byte offset.
     pub fn header(&self) -> u64 {
         0
     }
 
-    /// Where the slot of `node` is; none where it has no place.
+    /// The byte offset of `node`'s slot, or `None` if the ID has no slot.
     pub fn slot(&self, node: NodeId) -> Option<u64> {
         (1..=SLOTS as u32).contains(&node.0).then(|| self.block() * u64::from(node.0))
     }
 
-    /// Bytes that a device has at least.
+    /// The minimum device size in bytes.
     pub fn bytes(&self) -> u64 {
         self.block() * (SLOTS as u64 + 2)
     }
 }
 
-/// What is wrong with a block.
+/// Why a block is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
-    /// Not so much as a shared header fits.
+    /// The block is shorter than a shared header.
     #[error("it is too short")]
     Short,
-    /// Only zeros where the shared header is: nothing was ever written.
+    /// The shared header is all zeros: the block was never written.
     #[error("it is blank")]
     Blank,
-    /// The shared header is torn, or there is something else.
+    /// The shared header is torn, or the block holds unrelated data.
     #[error("its header does not agree with its checksum")]
     Header,
     /// The data is torn.
     #[error("its data does not agree with its checksum")]
     Data,
-    /// Whole, and not what belongs here.
+    /// The block is intact, but does not have the expected content.
     #[error("there is something else in it")]
     Foreign,
-    /// The slot of another node.
+    /// The block is another node's slot.
     #[error("it is the slot of node {0}")]
     OtherNode(NodeId),
 }
 
-/// A block as it is on the disk: shared header, data, zeros up to the end of the sector.
+/// Builds an on-disk block: the shared header, the data, and zero padding to the end of the sector.
 fn seal(layout: Layout, view: u64, written_s: u64, data: &[u8]) -> Vec<u8> {
     let mut block = Vec::with_capacity(layout.sector());
     block.extend(SHARED_MAGIC.to_le_bytes());
@@ -115,7 +114,7 @@ fn seal(layout: Layout, view: u64, written_s: u64, data: &[u8]) -> Vec<u8> {
     block
 }
 
-/// The view and the data of a block that is whole.
+/// Verifies a block's checksums, and returns its view field and its data.
 fn unseal(block: &[u8]) -> Result<(u64, Fields<'_>), Damage> {
     let (shared, data) = block.split_first_chunk::<SHARED_BYTES>().ok_or(Damage::Short)?;
     if shared.iter().all(|b| *b == 0) {
@@ -136,7 +135,7 @@ fn unseal(block: &[u8]) -> Result<(u64, Fields<'_>), Damage> {
     Ok((view, Fields(data)))
 }
 
-/// Takes fields off the front.
+/// Reads consecutive fields from a byte slice.
 struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {
@@ -190,21 +189,21 @@ fn put_duration(data: &mut Vec<u8>, time: Duration) {
     data.extend(time.subsec_micros().to_be_bytes());
 }
 
-/// What mkqdisk writes first.
+/// The disk header, which mkqdisk writes first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// By which cluster.conf finds it.
+    /// The label by which cluster.conf identifies the disk.
     pub label: String,
-    /// Who made it.
+    /// The host that created the disk.
     pub host: String,
-    /// When, seconds since 1970.
+    /// The creation time in seconds since 1970.
     pub created_s: u64,
-    /// The sector size that it was made for; none from the time before that was written.
+    /// The sector size that the disk was formatted for. `None` for older headers, which do not record it.
     pub sector: Option<u32>,
 }
 
 impl Header {
-    /// The block for [`Layout::header`].
+    /// Encodes the block at [`Layout::header`].
     pub fn encode(&self, layout: Layout) -> Vec<u8> {
         let mut data = Vec::with_capacity(HEADER_BYTES);
         data.extend(HEADER_MAGIC.to_be_bytes());
@@ -230,12 +229,13 @@ impl Header {
         Ok(Header { label, host, created_s, sector: (version == VERSION_2).then_some(sector) })
     }
 
-    /// Whether it was made for sectors of that size: else the slots may be elsewhere, and it is not used.
+    /// Whether the disk was formatted for this sector size. If not, the slots may be at other offsets, so the disk is not used.
     pub fn fits(&self, layout: Layout) -> bool {
         self.sector.is_none_or(|sector| sector == layout.sector)
     }
 
-    /// As `mkqdisk -L` prints it for the device at `path`. `date` says a time as ctime(3) does, without the line's end.
+    /// Formats the header as `mkqdisk -L` prints it for the device at `path`. `date` formats a time like ctime(3), without the
+    /// newline.
     pub fn listing(&self, path: &str, sector: u32, date: impl Fn(u64) -> String) -> String {
         let mut text = format!(
             "{path}:\n\tMagic:                {HEADER_MAGIC:08x}\n\tLabel:                {}\n\
@@ -251,7 +251,7 @@ impl Header {
     }
 }
 
-/// What a node says about itself. The order is that of qdiskd's numbers.
+/// The state that a node reports. The variants are in the order of qdiskd's numeric codes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum State {
     /// Not running.
@@ -261,9 +261,9 @@ pub enum State {
     Evicted,
     /// Just started.
     Initializing,
-    /// Part of the master's side, or about to be.
+    /// In the master's partition, or about to be.
     Running,
-    /// The master: its side has the votes of the disk.
+    /// The master, whose partition gets the disk's votes.
     Master,
 }
 
@@ -287,17 +287,17 @@ impl std::fmt::Display for State {
     }
 }
 
-/// What a node says to the others, for the election of a master.
+/// A node's message to the others in the master election.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Message {
-    /// Nothing.
+    /// No message.
     #[default]
     None,
-    /// It wants to be master.
+    /// The node bids to become master.
     Bid,
-    /// Yes, to the node in the argument.
+    /// A vote for the node in the argument.
     Ack,
-    /// No.
+    /// A vote against a bid.
     Nack,
     /// The master's mask changed.
     Mask,
@@ -307,24 +307,24 @@ impl Message {
     const ALL: [Message; 5] = [Message::None, Message::Bid, Message::Ack, Message::Nack, Message::Mask];
 }
 
-/// A set of nodes, as a mask of bits.
+/// A set of nodes as a bitmask.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct Nodes(u64);
 
 impl Nodes {
-    /// Whether `node` is in it.
+    /// Whether the set contains `node`.
     pub fn contains(self, node: NodeId) -> bool {
         self.iter().any(|n| n == node)
     }
 
-    /// Those that are in it, the lowest first.
+    /// Iterates over the nodes in ascending order.
     pub fn iter(self) -> impl Iterator<Item = NodeId> {
         (0..SLOTS as u32).filter(move |bit| self.0 >> bit & 1 == 1).map(|bit| NodeId(bit + 1))
     }
 }
 
 impl FromIterator<NodeId> for Nodes {
-    /// Nodes without a place are left out.
+    /// Skips nodes that have no slot.
     fn from_iter<I: IntoIterator<Item = NodeId>>(nodes: I) -> Self {
         let bit = |n: NodeId| (1..=SLOTS as u32).contains(&n.0).then(|| 1u64 << (n.0 - 1));
         Nodes(nodes.into_iter().filter_map(bit).fold(0, |mask, bit| mask | bit))
@@ -340,42 +340,42 @@ impl std::fmt::Debug for Nodes {
 /// A node's slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// Whose it is.
+    /// The node that owns the slot.
     pub node: NodeId,
-    /// Who wrote it last: the node, or the master that evicts it. 0 is mkqdisk.
+    /// The last writer: the node itself, or the master that evicted it. 0 means mkqdisk.
     pub updated_by: NodeId,
     /// The writer's clock, seconds since 1970.
     pub written_s: u64,
-    /// Counts the writes of one incarnation, from 1 on. qdiskd leaves it 0.
+    /// The number of writes by this incarnation, starting at 1. qdiskd leaves it at 0.
     pub writes: u64,
-    /// What it does.
+    /// The node's state.
     pub state: State,
-    /// 1 a message, 2 a bid, 4 a vote.
+    /// Flags: 1 for a message, 2 for a bid, 4 for a vote.
     pub flags: u16,
-    /// Its score.
+    /// The node's heuristic score.
     pub score: u16,
-    /// The score that all heuristics together have.
+    /// The sum of all heuristics' scores.
     pub score_max: u16,
-    /// How long a cycle of reads and writes takes.
+    /// The average duration of a read/write cycle.
     pub cycle_average: Duration,
-    /// How long the last one took.
+    /// The duration of the last cycle.
     pub cycle_last: Duration,
-    /// Another one after each start.
+    /// Changes each time the node starts.
     pub incarnation: u64,
-    /// To the others.
+    /// The election message to the other nodes.
     pub message: Message,
-    /// Which message.
+    /// The message's sequence number.
     pub sequence: u16,
-    /// Of the message: a node.
+    /// The message's argument, a node ID.
     pub argument: u32,
-    /// Whom it sees.
+    /// The nodes that this node sees online.
     pub online: Nodes,
-    /// At the master: who is on its side.
+    /// In the master's slot: the members of its partition.
     pub members: Nodes,
 }
 
 impl Status {
-    /// What mkqdisk writes into each slot.
+    /// Returns the initial status that mkqdisk writes to each slot.
     pub fn unused(node: NodeId, written_s: u64) -> Status {
         Status {
             node,
@@ -397,7 +397,7 @@ impl Status {
         }
     }
 
-    /// The block for [`Layout::slot`].
+    /// Encodes the block at [`Layout::slot`].
     pub fn encode(&self, layout: Layout) -> Vec<u8> {
         let mut data = Vec::with_capacity(STATUS_BYTES);
         data.extend(STATUS_MAGIC.to_be_bytes());
@@ -461,7 +461,7 @@ impl Status {
         })
     }
 
-    /// As `mkqdisk -L -d` prints it; nothing for a slot that is not used.
+    /// Formats the slot as `mkqdisk -L -d` prints it. Returns an empty string for an unused slot.
     pub fn listing(&self, date: impl Fn(u64) -> String) -> String {
         if self.state == State::None {
             return String::new();
@@ -484,28 +484,28 @@ impl Status {
     }
 }
 
-/// What a slot says about its node since it was read before.
+/// What a slot reveals about its node, compared with the previous read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Beat {
-    /// The node wrote it in between.
+    /// The node has written the slot since the previous read.
     Alive,
-    /// Nothing new: it is torn, as it was, or older than it was.
+    /// No heartbeat: the slot is torn, unchanged or stale.
     Silent,
-    /// Seen for the first time, or in another life of the node: the next time tells whether it lives.
+    /// The slot is seen for the first time, or has a new incarnation. The next read shows whether the node is alive.
     New,
 }
 
-/// Compares a slot with what it last was when it was whole.
+/// Compares a slot with its last intact content.
 pub fn beat(before: Option<&Status>, now: &Result<Status, Damage>) -> Beat {
     let Ok(now) = now else { return Beat::Silent };
     match before {
         None => Beat::New,
-        // A slot of an earlier life comes back.
+        // A stale slot from an earlier incarnation has reappeared.
         Some(before) if before.incarnation > now.incarnation && before.written_s >= now.written_s => {
             Beat::Silent
         }
         Some(before) if before.incarnation != now.incarnation => Beat::New,
-        // Who evicts a node writes its slot, too.
+        // A node that evicts another also writes the victim's slot.
         Some(_) if now.updated_by != now.node => Beat::Silent,
         Some(before) if (now.writes, now.written_s) > (before.writes, before.written_s) => Beat::Alive,
         Some(_) => Beat::Silent,

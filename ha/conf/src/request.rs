@@ -1,4 +1,4 @@
-//! What a fence device is asked for, by its own parameters and those that a node has for it.
+//! Builds the request for a fence device from the device's parameters and the node-specific ones.
 
 use std::time::Duration;
 
@@ -6,28 +6,28 @@ use crate::agent::Action;
 use crate::findings::shown;
 use crate::{ClusterConf, ClusterNode, Method, MethodDevice, Parameters};
 
-/// Where agents are looked for that are given by their name, in this order.
+/// The directories that are searched, in order, for an agent that is given without a path.
 pub const AGENT_FOLDERS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin"];
-/// The storage itself: it refuses one life of a node, and the next one is not hurt.
+/// The agent for Plinth storage. It blocks one incarnation of a node and does not affect the next.
 pub const STORAGE: &str = "fence_plinth";
-/// Persistent reservations.
+/// The agent that uses SCSI persistent reservations.
 pub const RESERVATIONS: &str = "fence_scsi";
-/// A person, who says with `fence_ack_manual` that a node is off.
+/// Manual fencing: an operator confirms with `fence_ack_manual` that a node is off.
 pub const PERSON: &str = "fence_manual";
 
 /// An agent that is part of the daemon.
 pub(crate) struct BuiltIn {
     pub(crate) name: &'static str,
-    /// Whether it cuts a node off from storage, and leaves its power alone.
+    /// Whether the agent cuts off a node's storage access instead of its power.
     cuts_off: bool,
-    /// Its parameters, and whether it needs them.
+    /// The agent's parameters, and whether each is required.
     pub(crate) parameters: &'static [(&'static str, bool)],
 }
 
-/// All of them.
+/// The agents that are built into the daemon.
 pub(crate) const BUILT_IN: [BuiltIn; 2] = [
     BuiltIn { name: STORAGE, cuts_off: true, parameters: &[("ipaddr", true), ("initiator", false)] },
-    // With the parameters of RHCS's program, too: it is run for disks of the kernel.
+    // Includes the parameters of the RHCS program, which is run for kernel disks.
     BuiltIn {
         name: RESERVATIONS,
         cuts_off: true,
@@ -41,8 +41,8 @@ pub(crate) const BUILT_IN: [BuiltIn; 2] = [
     },
 ];
 
-/// Programs that cut a node off from storage, and know no reboot (FenceAgentAPI.md: "Fabric fencing must never have a reboot
-/// operation").
+/// External agents that cut off a node's storage access and cannot reboot it (FenceAgentAPI.md: "Fabric fencing must never have a
+/// reboot operation").
 const CUT_OFF: [&str; 8] = [
     "fence_mpath",
     "fence_brocade",
@@ -53,49 +53,49 @@ const CUT_OFF: [&str; 8] = [
     "fence_vixel",
     "fence_gnbd",
 ];
-/// How long a program may take where the file says nothing (pcmk_off_timeout's default).
+/// The default timeout for an external agent, the same as pcmk_off_timeout's.
 const PROGRAM_LIMIT: Duration = Duration::from_secs(60);
-/// How long the storage may take.
+/// The timeout for fencing at Plinth storage.
 const STORAGE_LIMIT: Duration = Duration::from_secs(10);
-/// Times that agents are told, seconds: what they need comes on top of [`PROGRAM_LIMIT`].
+/// Agent parameters, in seconds, whose values are added to [`PROGRAM_LIMIT`].
 const TIMES: [&str; 5] = ["timeout", "power_wait", "power_timeout", "login_timeout", "shell_timeout"];
-/// More than any device needs.
+/// The cap on that extra time, which is more than any device needs.
 const TIME_MAX_S: u32 = 3600;
 
-/// See the module.
+/// A request to a fence device, with its parameters resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// What the agent is told, without what is said below. `agent` is among them.
+    /// The agent's parameters, including `agent` but excluding the action and the delay.
     pub parameters: Parameters,
-    /// `off`, `on` or `reboot`, where it is given.
+    /// `off`, `on` or `reboot`, if configured.
     pub action: Option<Action>,
-    /// To be waited for before.
+    /// How long to wait before running the agent.
     pub delay: Duration,
-    /// How long the agent may take.
+    /// The agent's timeout.
     pub limit: Duration,
-    /// So much of it is what the file gives it.
+    /// The part of the timeout that comes from parameters in cluster.conf.
     pub more: Duration,
 }
 
-/// The name of an agent that is given by its name or its path.
+/// Returns the agent's name without any directory.
 pub fn agent_name(parameters: &Parameters) -> &str {
     let agent = parameters.get("agent").map_or("", String::as_str);
     agent.rsplit('/').next().unwrap_or(agent)
 }
 
-/// Whether `agent` can be one: a name, or a whole path.
+/// Whether `agent` is a plain name or an absolute path.
 pub fn is_agent(agent: &str) -> bool {
     let name = agent.rsplit('/').next().unwrap_or_default();
     let plain = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
     plain && !name.starts_with('.') && (name == agent || agent.starts_with('/')) && !agent.contains("/../")
 }
 
-/// Whether it cuts a node off from storage, and leaves its power alone.
+/// Whether `agent` cuts off a node's storage access instead of its power.
 pub fn cuts_off(agent: &str) -> bool {
     CUT_OFF.contains(&agent) || BUILT_IN.iter().any(|built_in| built_in.cuts_off && built_in.name == agent)
 }
 
-/// Part of the daemon, also where a file of RHCS gives the path of the program.
+/// Whether `agent` is a standard path, as in an RHCS file, of an agent that is built into the daemon.
 fn is_built_in(agent: &str) -> bool {
     let Some((folder, name)) = agent.rsplit_once('/') else { return false };
     AGENT_FOLDERS.contains(&folder) && BUILT_IN.iter().any(|built_in| built_in.name == name)
@@ -106,10 +106,12 @@ fn seconds(text: &str) -> Option<u32> {
 }
 
 impl ClusterConf {
-    /// With `two_node`, a node gains quorum only by fencing the other one. If every method turns its victim off, a node that still
-    /// runs has not been taken over, so it need not stop anything. Storage, fabric and manual fencing may leave it running.
+    /// Whether a node is always powered off before its peer takes over. With `two_node`, a node gains quorum only by fencing the
+    /// other one. If every method powers off its victim, a node that is still running has not been taken over, so it need not
+    /// stop anything. Storage, fabric and manual fencing may leave the victim running.
     ///
-    /// This goes by names. Before it fences, a node checks that the agent does not describe itself as a fabric agent.
+    /// This check uses only the agents' names. Before a node fences, it verifies that the agent's metadata does not describe a
+    /// fabric agent.
     pub fn is_turned_off_before_takeover(&self) -> bool {
         let mut devices = self.nodes.iter().flat_map(|node| &node.methods).flat_map(|method| &method.devices);
         self.cman.two_node
@@ -117,7 +119,8 @@ impl ClusterConf {
             && devices.all(|device| self.assumed_switch(device).is_some())
     }
 
-    /// The agents that turn `node` off, if each of its methods has one. This goes by names, so their metadata must confirm it.
+    /// Returns the agents that power off `node`, if each of its methods has one. The result is based on their names, so their
+    /// metadata must confirm it.
     pub fn assumed_switches(&self, node: &ClusterNode) -> Option<Vec<String>> {
         let of_method = |method: &Method| -> Vec<String> {
             method.devices.iter().filter_map(|device| self.assumed_switch(device)).collect()
@@ -134,7 +137,7 @@ impl ClusterConf {
         if cuts_off(name) || name == PERSON { None } else { parameters.remove("agent") }
     }
 
-    /// All parameters of a device for a node: its own win over those of the fence device.
+    /// Merges a fence device's parameters with the node-specific ones, which take precedence.
     pub fn parameters(&self, device: &MethodDevice) -> Result<Parameters, String> {
         let known = self.devices.get(&device.name);
         let mut all =
@@ -156,7 +159,7 @@ impl ClusterConf {
         Ok(all)
     }
 
-    /// What `device` is asked for; or why it never does anything.
+    /// Builds the request for `device`, or explains why the device can never work.
     pub fn request(&self, device: &MethodDevice) -> Result<Request, String> {
         let mut parameters = self.parameters(device)?;
         let name = &device.name;
@@ -178,7 +181,7 @@ impl ClusterConf {
                 seconds(&text).ok_or_else(|| format!("delay {} of {name}: seconds", shown(&text)))?
             }
         };
-        // What is no number is for the agent to complain about.
+        // Leave non-numeric values for the agent to reject.
         let times = TIMES.iter().filter_map(|time| seconds(parameters.get(*time)?));
         let more = times.fold(0, u32::saturating_add).min(TIME_MAX_S);
         let more = Duration::from_secs(more.into());

@@ -12,7 +12,7 @@ use crate::{ClusterConf, ClusterNode, MethodDevice};
 pub struct ReservationKeys(BTreeMap<String, Key>);
 
 impl ReservationKeys {
-    /// Whether `next` would fence `node`, which has registered these keys, by another key.
+    /// Whether `next` would fence `node` with a different key from those that it has registered.
     pub fn differ_in(&self, next: &ClusterConf, node: NodeId) -> bool {
         let Some(node) = next.node(node) else { return false };
         let mut keys = next.keys(node.unfence.iter());
@@ -46,7 +46,7 @@ impl ClusterConf {
         self.nodes.iter().filter(|node| node.id != victim).flat_map(keys_of).collect()
     }
 
-    /// Whether `other` fences and unfences every node in the same way.
+    /// Whether `other` fences and unfences every node in the same way as this configuration.
     pub fn fences_like(&self, other: &ClusterConf) -> bool {
         let is_same = |(a, b): (&ClusterNode, &ClusterNode)| {
             (a.id, &a.methods, &a.unfence) == (b.id, &b.methods, &b.unfence)
@@ -60,7 +60,7 @@ impl ClusterConf {
         devices.filter_map(|device| Some((device.name.clone(), self.key(device)?))).collect()
     }
 
-    /// What `device` is asked in order to fence `node`.
+    /// Builds the request with which `device` fences `node`.
     ///
     /// # Errors
     /// The device can never fence that node.
@@ -94,14 +94,15 @@ impl ClusterConf {
         }
     }
 
-    /// The keys that `node` registers through the device `name`, or, if it does not unfence with that one, through any other.
+    /// Returns the keys that `node` registers through the device `name`. If it does not unfence with that device, returns its
+    /// keys for all others.
     fn registered_keys(&self, node: &ClusterNode, name: &str) -> Vec<Key> {
         let uses_it = node.unfence.iter().any(|device| device.name == name);
         let devices = node.unfence.iter().filter(|device| !uses_it || device.name == name);
         devices.filter_map(|device| self.key(device)).collect()
     }
 
-    /// None unless the agent is `fence_scsi`.
+    /// Returns the device's key, or `None` unless the agent is `fence_scsi`.
     fn key(&self, device: &MethodDevice) -> Option<Key> {
         let parameters = self.parameters(device).ok().filter(|all| agent_name(all) == RESERVATIONS)?;
         let digits =
@@ -116,7 +117,7 @@ impl ClusterConf {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Key {
-    /// Derived from the node's id and, for kernel disks, from the cluster's.
+    /// Derived from the node ID and, for kernel disks, the cluster ID.
     Default {
         cluster_id: u16,
     },

@@ -1,16 +1,16 @@
-//! Constraints that lead back to where they began: nothing of such a circle could go first.
+//! Detects cycles among constraints. No member of a cycle could be placed or started first.
 
 use super::Role;
 use super::reader::Reader;
 
-/// `to` comes after `from`, by the constraint on that line, or by the order within a service.
+/// `to` comes after `from`, because of the constraint on `line` or the order within a service.
 struct Edge {
     from: usize,
     to: usize,
     line: Option<u32>,
 }
 
-/// Refuses circles, and notes the order of events.
+/// Rejects cycles, and records the order of start and promote events.
 pub(super) fn check(reader: &mut Reader) {
     let rm = &reader.rm;
     let service = |resource: usize| rm.resources[resource].service;
@@ -54,7 +54,7 @@ fn refuse(reader: &mut Reader, lines: &[u32], what: &str, why: &str) {
     reader.found.problem(at, message);
 }
 
-/// All of `0..count`, each after what it comes after; or the lines of one circle.
+/// Sorts `0..count` topologically, or returns the line numbers of one cycle.
 fn sorted(count: usize, edges: &[Edge]) -> Result<Vec<usize>, Vec<u32>> {
     let (mut waits, mut next) = (vec![0usize; count], vec![Vec::new(); count]);
     for edge in edges {
@@ -73,7 +73,7 @@ fn sorted(count: usize, edges: &[Edge]) -> Result<Vec<usize>, Vec<u32>> {
         at += 1;
     }
     let Some(mut vertex) = waits.iter().position(|&left| left > 0) else { return Ok(done) };
-    // Each vertex that is left waits for another such: going back from any of them ends in a circle.
+    // Each remaining vertex has a remaining predecessor, so walking backwards from any of them reaches a cycle.
     let mut back: Vec<Option<&Edge>> = vec![None; count];
     edges.iter().filter(|edge| waits[edge.from] > 0).for_each(|edge| back[edge.to] = Some(edge));
     let mut way: Vec<&Edge> = Vec::new();

@@ -1,4 +1,5 @@
-//! What services have to do with nodes and with each other: `location`, `colocation`, `order`, and rgmanager's `depend`.
+//! Parses the constraints between services and nodes and among services: `location`, `colocation`, `order`, and rgmanager's
+//! `depend`.
 
 use std::ops::Range;
 
@@ -12,7 +13,7 @@ const ROLES: [(&str, Role); 3] =
     [("Started", Role::Started), ("Promoted", Role::Promoted), ("Master", Role::Promoted)];
 const ACTIONS: [(&str, Role); 2] = [("start", Role::Started), ("promote", Role::Promoted)];
 
-/// Reads one, once all services are known.
+/// Parses one constraint. All services must have been parsed already.
 pub(super) fn constraint(reader: &mut Reader, node: Xml) {
     reader.children(node, &[]);
     let have = reader.rm.locations.len() + reader.rm.colocations.len() + reader.rm.orders.len();
@@ -101,7 +102,7 @@ fn order(reader: &mut Reader, node: Xml) -> Option<Order> {
     Some(order)
 }
 
-/// `depend` of the `service` whose attributes `node` has: it names one service, or several with commas between them.
+/// Parses the `depend` attribute of `service` from `node`. The value is a comma-separated list of services.
 pub(super) fn depend(reader: &mut Reader, node: Xml, service: usize) {
     let symmetrical = reader.choice(node, "depend_mode", [("hard", true), ("soft", false)]).unwrap_or(true);
     for name in reader.found.optional(node, "depend").into_iter().flat_map(|names| names.split(',')) {
@@ -148,12 +149,13 @@ fn find(reader: &mut Reader, at: usize, name: &str) -> Option<Range<usize>> {
     Some(resources)
 }
 
-/// A group runs when its last member does; a tree with its root, as parts of it may be given up.
+/// Returns the resource that must be running for `resources` to count as running: a group's last member, or a tree's root,
+/// because parts of a tree may be left stopped after failures.
 fn needed(reader: &Reader, resources: &Range<usize>) -> usize {
     if reader.rm.service_of(resources.start).tree.is_some() { resources.start } else { resources.end - 1 }
 }
 
-/// The role that `attribute` gave, if `resource` can have it.
+/// Returns the role that `attribute` specified, if `resource` supports it.
 fn possible(
     reader: &mut Reader,
     node: Xml,
