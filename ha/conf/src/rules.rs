@@ -1,5 +1,5 @@
-//! What the settings of a cluster.conf say together: contradictions, names that lead nowhere, and settings that would let
-//! two sides go on at a time or nobody ever.
+//! Checks that span several settings of a cluster.conf: contradictions, dangling references, and settings that would give quorum
+//! to two partitions at once, or never to any.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,11 +12,11 @@ use crate::schema::QUORUMD;
 use crate::xml::{named, part};
 use crate::{ClusterConf, Quorumd, devices};
 
-/// cman holds 16 bytes with the 0 at the end.
+/// The maximum length of a cluster name. cman stores 16 bytes, including the terminating NUL.
 pub const NAME_BYTES_MAX: usize = 15;
-/// Bytes of a node's name (RFC 1035 2.3.4).
+/// The maximum length of a node name (RFC 1035 2.3.4).
 const HOST_BYTES_MAX: usize = 255;
-/// Heuristics of a quorum disk (qdisk(5), 2.2).
+/// The maximum number of heuristics of a quorum disk (qdisk(5), 2.2).
 const HEURISTICS_MAX: usize = 10;
 
 pub(crate) fn check(found: &mut Findings, root: Xml, conf: &ClusterConf) {
@@ -88,12 +88,12 @@ fn cluster_nodes(found: &mut Findings, section: Xml, conf: &ClusterConf) {
     }
 }
 
-/// Where an attribute of a section is.
+/// Returns the byte offset of an attribute in a section.
 fn spot(root: Xml, section: &str, name: &str) -> usize {
     part(root, section, name).map_or_else(|| start(root), |s| place(s, name))
 }
 
-/// Too few expected votes, and both halves of a cluster would go on; too many, and nobody ever does.
+/// Checks `expected_votes`. Too few would let both halves of a cluster continue, and too many would make quorum impossible.
 fn votes(found: &mut Findings, root: Xml, conf: &ClusterConf) {
     let Some(expected) = conf.cman.expected_votes.filter(|_| !conf.cman.two_node) else { return };
     if found.spoiled(&["votes"]) {
@@ -116,7 +116,7 @@ fn votes(found: &mut Findings, root: Xml, conf: &ClusterConf) {
     }
 }
 
-/// cman(5), Two node clusters; qdisk(5), 1.4; votequorum(5), two_node.
+/// Checks `two_node`. See cman(5), Two node clusters; qdisk(5), 1.4; and votequorum(5), two_node.
 fn two_nodes(found: &mut Findings, root: Xml, conf: &ClusterConf) {
     if !conf.cman.two_node {
         return;
@@ -146,7 +146,7 @@ fn two_nodes(found: &mut Findings, root: Xml, conf: &ClusterConf) {
     }
 }
 
-/// votequorum(5): what goes with what.
+/// Checks which quorum options may be combined, according to votequorum(5).
 fn tie_breakers(found: &mut Findings, root: Xml, conf: &ClusterConf) {
     let set = &conf.cman;
     let odd = conf.nodes.len() % 2 == 1;
@@ -179,7 +179,7 @@ fn tie_breakers(found: &mut Findings, root: Xml, conf: &ClusterConf) {
     }
 }
 
-/// A machine outside of the cluster in place of a disk.
+/// Checks the settings of a witness, which is a host outside the cluster that replaces the quorum disk.
 fn witness(found: &mut Findings, section: Xml, conf: &ClusterConf, read: &Quorumd) {
     let server = read.witness.as_deref().unwrap_or_default();
     let at = place(section, "witness");
@@ -209,18 +209,18 @@ fn witness(found: &mut Findings, section: Xml, conf: &ClusterConf, read: &Quorum
     device_votes(found, section, conf, read);
 }
 
-/// Without a number, the device has one vote less than there are nodes.
+/// Checks that the default for the device's votes, the number of nodes minus one, is applicable.
 fn device_votes(found: &mut Findings, section: Xml, conf: &ClusterConf, read: &Quorumd) {
     if read.votes.is_none() && conf.nodes.iter().any(|n| n.votes != 1) {
         found.problem(start(section), "quorumd needs votes=\"...\" where not all nodes have one vote");
     }
 }
 
-/// qdisk(5), 1.4 and 3.1.
+/// Checks the quorum disk's settings. See qdisk(5), 1.4 and 3.1.
 fn quorum_disk(found: &mut Findings, disk: Xml, conf: &ClusterConf, read: &Quorumd) {
     let at = |name| place(disk, name);
     match (&read.label, &read.device) {
-        // As qdiskd does; `ccs --setquorumd` and luci write both.
+        // The label wins, as in qdiskd. `ccs --setquorumd` and luci write both attributes.
         (Some(_), Some(_)) => found.note(at("device"), "device has no effect: label says which disk it is"),
         (None, None) => {
             found.problem(start(disk), "quorumd needs label=\"...\", device=\"...\" or witness=\"HOST\"");
@@ -236,7 +236,7 @@ fn quorum_disk(found: &mut Findings, disk: Xml, conf: &ClusterConf, read: &Quoru
         found.problem(start(disk), message);
     }
     device_votes(found, disk, conf, read);
-    // Without heuristics, every node has 1 of 1.
+    // Without heuristics, every node scores 1 out of 1.
     let sum = read.heuristics.iter().fold(0u32, |sum, h| sum.saturating_add(h.score)).max(1);
     if read.heuristics.len() > HEURISTICS_MAX {
         let message =
@@ -251,8 +251,8 @@ fn quorum_disk(found: &mut Findings, disk: Xml, conf: &ClusterConf, read: &Quoru
     }
 }
 
-/// qdisk(5), 3.3.1. That the disk has a master again before the token timeout ends is no condition here: who needs its votes
-/// waits for them.
+/// Checks the timings of qdisk(5), 3.3.1. Plinth does not require a new master to be elected within the token timeout, because
+/// nodes that need the disk's votes wait for them.
 fn timings(found: &mut Findings, root: Xml, disk: Xml, conf: &ClusterConf, read: &Quorumd) {
     if found.spoiled(&["interval", "tko", "tko_up", "upgrade_wait", "master_wait", "token"]) {
         return;
@@ -275,7 +275,8 @@ fn timings(found: &mut Findings, root: Xml, disk: Xml, conf: &ClusterConf, read:
     }
 }
 
-/// heartbeat's ha.cf: a late beat is told before a node is dead, and a start takes twice as long.
+/// Checks the rules of Heartbeat's ha.cf: the warning about a late heartbeat must come before the node is declared dead, and
+/// `initdead` must be at least twice `deadtime`.
 fn heartbeats(found: &mut Findings, heartbeat: Xml, conf: &ClusterConf) {
     let t = &conf.timers;
     let mut less = |name: &str, a: Option<u32>, than: &str, b: Option<u32>| {

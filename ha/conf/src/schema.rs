@@ -1,36 +1,35 @@
-//! Which elements and attributes there are in a cluster.conf, after RHCS's cluster.rng, cman(5), qdisk(5), fenced(8) and
-//! corosync.conf(5): those that are read, and those that people have in their files and that have no effect here, with the
-//! reason.
+//! The elements and attributes of cluster.conf, based on RHCS's cluster.rng, cman(5), qdisk(5), fenced(8) and corosync.conf(5).
+//! Lists those that Plinth reads, and those that occur in real files but have no effect, with the reason.
 
-/// One kind of element.
+/// The schema of one kind of element.
 pub(crate) struct Element {
     pub name: &'static str,
-    /// Attributes that mean something here.
+    /// The attributes that Plinth reads.
     pub read: &'static [&'static str],
     /// Attributes without effect, and why.
     pub unused: &'static [(&'static str, &'static [&'static str])],
-    /// Why all others have no effect, where that is so.
+    /// If set, all other attributes are accepted, and have no effect for this reason.
     pub others: Option<&'static str>,
-    /// What is in it.
+    /// The permitted child elements.
     pub children: &'static [&'static Element],
-    /// How strict it is.
+    /// How often the element may occur, and how it is checked.
     pub rule: Rule,
 }
 
-/// What else holds for an element.
+/// How often an element may occur, and how it is checked.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rule {
-    /// There is one at most.
+    /// At most once.
     Once,
-    /// There may be several, which say different things: all of them are one, as for RHCS.
+    /// Several times, with different attributes. The occurrences are merged, as in RHCS.
     Parts,
-    /// There may be several.
+    /// Any number of times.
     Many,
-    /// There may be several, with attributes of any name: parameters of fence agents.
+    /// Any number of times, with arbitrary attributes, which are fence agent parameters.
     Agent,
-    /// The whole element has no effect, for this reason, whatever is in it.
+    /// The element and its content have no effect, for this reason.
     Unused(&'static str),
-    /// It is somebody else's: nothing in it is looked at.
+    /// Another parser handles the element, so its content is not checked.
     Foreign,
 }
 

@@ -1,13 +1,13 @@
-//! Names of servers, as `witness` and `ipaddr` have them.
+//! Parses server addresses, as used in `witness` and `ipaddr`.
 
-/// The host and the port in `HOST`, `HOST:PORT`, `[IPV6]`, `[IPV6]:PORT` or `IPV6`. None where it is none of these.
+/// Splits `HOST`, `HOST:PORT`, `[IPV6]`, `[IPV6]:PORT` or `IPV6` into host and port. Returns `None` for anything else.
 pub fn server(text: &str) -> Option<(&str, Option<u16>)> {
     let (host, port) = match text.strip_prefix('[') {
         Some(rest) => {
             let (host, rest) = rest.split_once(']')?;
             (host, if rest.is_empty() { None } else { Some(rest.strip_prefix(':')?) })
         }
-        // More than one: an IPv6 address without a port.
+        // Several colons mean an IPv6 address without a port.
         None if text.matches(':').count() > 1 => (text, None),
         None => text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port))),
     };

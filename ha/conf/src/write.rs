@@ -1,4 +1,5 @@
-//! Writing a configuration as XML. What has no effect was left out when it was read; [`crate::add_node`] and its like keep it.
+//! Serializes a configuration as XML. Settings without effect were dropped during parsing; text edits such as [`crate::add_node`]
+//! preserve them.
 
 use std::fmt::Write;
 
@@ -6,7 +7,7 @@ use crate::edit::attributes;
 use crate::xml::escape;
 use crate::{ClusterConf, ClusterNode, FenceDaemon, MethodDevice, Quorumd};
 
-/// `conf` as cluster.conf. [`crate::parse`] gives the same again where it was in order.
+/// Formats `conf` as cluster.conf. If `conf` is valid, [`crate::parse`] returns it unchanged.
 pub fn write(conf: &ClusterConf) -> String {
     let mut out = "<?xml version=\"1.0\"?>\n".to_owned();
     let _ = writeln!(out, "<cluster name=\"{}\" config_version=\"{}\">", escape(&conf.name), conf.version);
@@ -50,14 +51,14 @@ fn flag(value: Option<bool>) -> Option<String> {
     value.map(|v| u8::from(v).to_string())
 }
 
-/// `name="value"` for those that there are.
+/// Formats `name="value"` for each attribute that has a value.
 fn given(all: &[(&str, Option<String>)]) -> String {
     let one =
         |(name, value): &(&str, Option<String>)| Some(format!(" {name}=\"{}\"", escape(value.as_ref()?)));
     all.iter().filter_map(one).collect()
 }
 
-/// An element, where it says anything.
+/// Writes an element, unless it has no attributes.
 fn element(out: &mut String, name: &str, all: &[(&str, Option<String>)]) {
     let attributes = given(all);
     if !attributes.is_empty() {

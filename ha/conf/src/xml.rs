@@ -1,25 +1,26 @@
-//! XML of somebody who may mean harm: bounded before it is read, and without a DTD, so that there are no entities to unfold.
+//! Parses untrusted XML. The input is checked against limits before parsing, and DTDs are rejected, so that there are no entities
+//! to expand.
 
 use roxmltree::{Document, Error, Node, ParsingOptions};
 
 use crate::Problem;
 
-/// Bytes of one document.
+/// The maximum size of a document.
 pub const BYTES_MAX: usize = 1024 * 1024;
-/// Elements, comments and texts of one document.
+/// The maximum number of elements, comments and text nodes in a document.
 const NODES_MAX: u32 = 100_000;
-/// Attributes of one element: the parser compares each with each.
+/// The maximum number of attributes of one element. The parser compares every pair of them.
 const ATTRIBUTES_MAX: usize = 2048;
-/// Namespaces: the parser copies those of an element to the elements in it.
+/// The maximum number of namespaces. The parser copies an element's namespaces to its children.
 const NAMESPACES_MAX: usize = 16;
 
-/// Reads `text`.
+/// Checks `text` against the limits and parses it.
 pub(crate) fn open(text: &str) -> Result<Document<'_>, Problem> {
     if text.len() > BYTES_MAX {
         let message = format!("{} bytes are too many; {BYTES_MAX} is the most", text.len());
         return Err(Problem { line: 1, column: 1, message });
     }
-    // No attribute has a `<` in it: what lies between two of them holds the attributes of one element at most.
+    // An attribute cannot contain `<`, so the text between two `<` holds the attributes of at most one element.
     let mut start: usize = 0;
     for part in text.split('<') {
         if part.matches('=').take(ATTRIBUTES_MAX + 1).count() > ATTRIBUTES_MAX {
@@ -35,7 +36,7 @@ pub(crate) fn open(text: &str) -> Result<Document<'_>, Problem> {
     Document::parse_with_options(text, options).map_err(|e| explain(text, &e))
 }
 
-/// The parser's refusal with its position apart from its text.
+/// Converts a parser error to a problem, separating the position from the message.
 fn explain(text: &str, error: &Error) -> Problem {
     let end = text.trim_end().len();
     match error {
@@ -56,22 +57,22 @@ fn explain(text: &str, error: &Error) -> Problem {
     }
 }
 
-/// The elements in `node`.
+/// Returns the child elements of `node`.
 pub(crate) fn elements<'a, 'i>(node: Node<'a, 'i>) -> impl Iterator<Item = Node<'a, 'i>> {
     node.children().filter(Node::is_element)
 }
 
-/// The elements in `node` of that name.
+/// Returns the child elements of `node` that are called `name`.
 pub(crate) fn named<'a, 'i>(node: Node<'a, 'i>, name: &'a str) -> impl Iterator<Item = Node<'a, 'i>> {
     elements(node).filter(move |n| n.tag_name().name() == name)
 }
 
-/// Of the elements in `node` of that name, the one that has the attribute.
+/// Returns the first child called `name` that has the given attribute.
 pub(crate) fn part<'a, 'i>(node: Node<'a, 'i>, name: &'a str, attribute: &str) -> Option<Node<'a, 'i>> {
     named(node, name).find(|n| n.has_attribute(attribute))
 }
 
-/// `value` as it stands between double quotes.
+/// Escapes `value` for use between double quotes.
 pub(crate) fn escape(value: &str) -> String {
     let mut out = String::with_capacity(value.len());
     for c in value.chars() {
@@ -87,7 +88,7 @@ pub(crate) fn escape(value: &str) -> String {
     out
 }
 
-/// Whether `name` can be the name of an attribute (a part of what XML allows, which all fence agents stay in).
+/// Whether `name` is a valid attribute name. This accepts a subset of XML names that covers all fence agents.
 pub(crate) fn is_name(name: &str) -> bool {
     let mut letters = name.chars();
     let first = |c: char| c.is_ascii_alphabetic() || c == '_';
@@ -95,7 +96,7 @@ pub(crate) fn is_name(name: &str) -> bool {
         && letters.all(|c| first(c) || c.is_ascii_digit() || c == '-' || c == '.')
 }
 
-/// Whether XML can hold all of `value`.
+/// Whether XML allows every character of `value`.
 pub(crate) fn is_text(value: &str) -> bool {
     let allowed = |c: char| matches!(c, '\t' | '\n' | '\r' | ' '..='\u{d7ff}' | '\u{e000}'..='\u{fffd}' | '\u{10000}'..);
     value.chars().all(allowed)

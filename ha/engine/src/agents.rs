@@ -1,5 +1,5 @@
-//! Fence agents: programs that get `key=value` lines on their standard input (ha_conf::agent). Success is an exit code of 0
-//! within the limit, nothing else.
+//! Runs external fence agents, which read `key=value` lines from standard input (see `ha_conf::agent`). Only exit code 0 within
+//! the timeout counts as success.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,17 +13,17 @@ use ha_conf::{AGENT_FOLDERS, Known, Parameters, Problem, RESERVATIONS, agent_nam
 use ha_node::{Run, Verb};
 use service::program::{Ended, Program};
 
-/// Of what a failed agent says, so much is told.
+/// The number of bytes of a failed agent's output that are reported.
 const SAID_BYTES_MAX: usize = 1000;
-/// An agent that says more is ended: it is held in memory.
+/// An agent that prints more than this is killed, because its output is held in memory.
 const OUTPUT_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// How long an agent may take to say what it knows, and all of a file together.
+/// The timeout for one agent's metadata, followed by the total timeout for all agents in a file.
 const METADATA_LIMIT: Duration = Duration::from_secs(10);
 const CHECK_LIMIT: Duration = Duration::from_secs(30);
-/// Bytes of a program that are searched for a sign that it knows that question.
+/// The number of bytes of a program that are searched for evidence that it supports the metadata action.
 const PROGRAM_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// The program of an agent, by its name or its whole path.
+/// Finds an agent's executable by name or absolute path.
 pub(super) fn program(agent: &str) -> Result<PathBuf, String> {
     let runs = |path: &Path| {
         std::fs::metadata(path).is_ok_and(|m| m.is_file() && m.permissions().mode() & 0o111 != 0)
@@ -41,8 +41,8 @@ pub(super) fn program(agent: &str) -> Result<PathBuf, String> {
     })
 }
 
-/// What RHCS's fence_scsi takes for the key of a node: here the program cannot ask cman for it. Without zeros before it, and in
-/// small letters, as it is shown by the disks, with which the program compares it as text.
+/// Returns the node's key as RHCS's fence_scsi would compute it, because that program cannot ask cman here. The key is in
+/// lowercase without leading zeros, because the program compares it as text with the keys that the disks list.
 fn reservation_key(run: &Run, cluster_id: u16) -> Result<String, String> {
     let Some(given) = run.parameters.get("key") else {
         let id = u16::try_from(run.node.0);
@@ -55,9 +55,11 @@ fn reservation_key(run: &Run, cluster_id: u16) -> Result<String, String> {
         .ok_or_else(|| format!("key {given:?}: 1 to 16 hexadecimal digits are right, and not 0"))
 }
 
-/// Whether the node that was fenced is to turn this on itself, once it is back: it is only cut off from storage, and may still
-/// run. Of an agent that says nothing about itself that is known where the node is let in by the same device (`unfences`). One that
-/// did not come to its answer is an error: to turn on what has to stay off would let a lost node write.
+/// Whether to skip an `on` action because the fenced node must unfence itself when it returns. This applies if the node is only
+/// cut off from storage and may still be running. For an agent without metadata, `unfences` decides: it says whether the node
+/// unfences with the same device.
+///
+/// If the metadata query does not finish, this fails, because wrongly turning access back on would let a failed node write.
 fn stays_off(run: &Run, unfences: bool) -> Result<bool, String> {
     if run.verb != Verb::On || run.node == run.by.node {
         return Ok(false);
@@ -69,7 +71,8 @@ fn stays_off(run: &Run, unfences: bool) -> Result<bool, String> {
     })
 }
 
-/// Where the node has to be off: why this agent does not see to that. It may still run what the other one of two would begin.
+/// Fails if the victim must be powered off but this agent only cuts it off. The victim might still be running services that its
+/// peer in a two-node cluster would start.
 fn only_cuts_off(run: &Run, name: &str, unfences: bool) -> Result<(), String> {
     if !run.power || !matches!(run.verb, Verb::Off | Verb::Reboot) {
         return Ok(());
@@ -88,8 +91,8 @@ fn only_cuts_off(run: &Run, name: &str, unfences: bool) -> Result<(), String> {
     Ok(())
 }
 
-/// Runs the agent of a device to its end. `name` is the victim's, and `unfences` says that the device is among those that let it in;
-/// `cluster_id` is cman's.
+/// Runs a device's agent to completion. `name` is the victim's name, `unfences` says whether the victim also unfences with this
+/// device, and `cluster_id` is cman's cluster ID.
 pub(super) fn run(run: &Run, name: &str, unfences: bool, cluster_id: u16) -> Result<(), String> {
     if stays_off(run, unfences)? {
         tracing::info!("{}: {name} stays cut off until it is back", run.device);
@@ -113,7 +116,7 @@ pub(super) fn run(run: &Run, name: &str, unfences: bool, cluster_id: u16) -> Res
     let code = ended.status.code();
     match outcome(action, code) {
         Outcome::Done => Ok(()),
-        // The device answers: that is what was asked.
+        // A status check only needs the device to respond.
         Outcome::Off if run.verb == Verb::Status => Ok(()),
         Outcome::Off | Outcome::Failed => {
             let code = code.map_or_else(|| "was killed".to_owned(), |c| format!("ended with {c}"));
@@ -135,8 +138,8 @@ fn last_words(ended: &Ended) -> String {
     plain(&ended.last(SAID_BYTES_MAX))
 }
 
-/// Whether a program can be asked what it knows. Some that people wrote for themselves look at nothing, and fence whenever they
-/// are run: those do not have the word in them, nor the library that all of Debian's agents use.
+/// Whether it is safe to ask a program for its metadata. Some home-grown agents ignore their input and fence whenever they run.
+/// Those contain neither the word "metadata" nor an import of the library that all of Debian's agents use.
 fn answers(path: &Path) -> bool {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|f| f.take(PROGRAM_BYTES_MAX).read_to_end(&mut bytes));
@@ -144,13 +147,13 @@ fn answers(path: &Path) -> bool {
     read.is_ok() && (has(b"metadata") || has(b"import fencing") || has(b"from fencing import"))
 }
 
-/// What an agent says about itself; what does not answer says nothing.
+/// Queries an agent's metadata. An agent that does not respond counts as having none.
 fn know(parameters: &Parameters, limit: Duration) -> Known {
     if limit.is_zero() { Known::Silent } else { ask(parameters, limit).unwrap_or(Known::Silent) }
 }
 
-/// What an agent says about itself (FenceAgentAPI.md: `-o metadata`, or the action of that name); an error where it did not come to an
-/// end.
+/// Queries an agent's metadata (FenceAgentAPI.md: `-o metadata`, or `action=metadata`). Fails if the agent does not run to
+/// completion.
 fn ask(parameters: &Parameters, limit: Duration) -> Result<Known, String> {
     let agent = parameters.get("agent").map_or("", String::as_str);
     if let Some(metadata) = Metadata::of_built_in(agent) {
@@ -165,7 +168,7 @@ fn ask(parameters: &Parameters, limit: Duration) -> Result<Known, String> {
     }
     let ended = execute(&path, &["-o", "metadata"], "action=metadata\n", limit.min(METADATA_LIMIT))?;
     let text = ended.first(ha_conf::BYTES_MAX);
-    // What it says before that is of its libraries.
+    // Any output before the XML comes from the agent's libraries.
     let told = text
         .find("<?xml")
         .or_else(|| text.find("<resource-agent"))
@@ -173,15 +176,15 @@ fn ask(parameters: &Parameters, limit: Duration) -> Result<Known, String> {
     Ok(told.map_or(Known::Silent, Known::Told))
 }
 
-/// What the fence agent of that name says about itself.
+/// Queries the metadata of the fence agent called `agent`.
 pub fn describe_agent(agent: &str) -> Known {
     know(&Parameters::from([("agent".to_owned(), agent.to_owned())]), METADATA_LIMIT)
 }
 
-/// Checks that the metadata of `agent`, if it has any, are those of a power switch.
+/// Checks that the metadata of `agent`, if it has any, describes a power switch.
 ///
 /// # Errors
-/// It is a fabric agent, is not installed, or did not answer in time.
+/// The agent is a fabric agent, is not installed, or timed out.
 pub fn check_power_switch(agent: &str) -> Result<(), String> {
     match ask(&Parameters::from([("agent".to_owned(), agent.to_owned())]), METADATA_LIMIT)? {
         Known::Told(told) if told.is_fabric() => {
@@ -192,7 +195,7 @@ pub fn check_power_switch(agent: &str) -> Result<(), String> {
     }
 }
 
-/// What can never fence in a cluster.conf, as far as this node's agents know.
+/// Reports the fence devices in a cluster.conf that can never work, according to the agents on this node.
 pub fn check_agents(text: &str) -> Vec<Problem> {
     let end = Instant::now() + CHECK_LIMIT;
     let mut known: BTreeMap<String, Known> = BTreeMap::new();
@@ -203,7 +206,7 @@ pub fn check_agents(text: &str) -> Vec<Problem> {
     })
 }
 
-/// Says in the log what can never fence by a cluster.conf; agents are asked on a thread of their own.
+/// Logs the fence devices in a cluster.conf that can never work. The agents are queried on a separate thread.
 pub(super) fn look_over(text: &str) {
     let text = text.to_owned();
     let body = move || {
@@ -223,7 +226,8 @@ mod tests {
 
     use super::*;
 
-    /// Agents of a test. While another thread forks, one that was just written may be busy: all in one test.
+    /// A directory of test agents. All cases are in one test, because a newly written program may be busy while another thread
+    /// forks.
     struct Agents(world::Folder);
 
     impl Agents {
@@ -232,7 +236,7 @@ mod tests {
             done.map(|ended| (ended.status.code(), last_words(&ended)))
         }
 
-        /// What is known of a program that a file names by its path.
+        /// Probes an agent that is configured by its path.
         fn known(&self, text: &str) -> Known {
             let path = self.0.program("fence_case", text).display().to_string();
             know(&Parameters::from([("agent".to_owned(), path)]), METADATA_LIMIT)
@@ -260,7 +264,7 @@ mod tests {
         let mark = folder.0.path("mark");
         assert_eq!(folder.known(&format!("touch {}", mark.display())), Known::Silent);
         assert!(!mark.exists(), "who does not know the question may fence instead of an answer");
-        // Ports of a storage switch are off until their node is back, which turns them on itself.
+        // Storage switch ports stay off until their node returns and turns them on itself.
         let port = |actions: &str| {
             format!(
                 "case \"$1$(cat)\" in *metadata*) echo \"<?xml version='1.0'?><resource-agent name='p'><actions>{actions}\
@@ -277,7 +281,7 @@ mod tests {
         assert!(refused(&port(off), 3, true), "the node lets itself in");
         assert!(refused(&port(&format!("{off}{reboot}")), 1, true), "power comes back");
         assert!(!refused("exit 7", 1, true) && refused("exit 7", 1, false));
-        // One of two nodes that starts alone has to know that the other one is off.
+        // In a two-node cluster, a node that starts alone must know that its peer is powered off.
         let turned_off = |actions: &str, power: bool| {
             let text = port(actions).replace("exit 7", "exit 0");
             let path = folder.0.program("fence_port", &text).display().to_string();
@@ -316,7 +320,7 @@ mod tests {
         );
     }
 
-    /// Node `by` is to turn `node` on.
+    /// Builds a request for node `by` to turn on `node`.
     fn order(node: u32, by: u32, parameters: Parameters) -> Run {
         let by = Life {
             cluster: "mycluster".into(),
@@ -344,7 +348,7 @@ mod tests {
         let run = |node, key: Option<&str>| {
             order(node, 1, key.map(|key| ("key".to_owned(), key.to_owned())).into_iter().collect())
         };
-        // cman's id of mycluster is 56756, 0xddb4.
+        // cman's cluster ID for "mycluster" is 56756, or 0xddb4.
         assert_eq!(reservation_key(&run(3, None), 56756), Ok("ddb40003".into()));
         assert_eq!(reservation_key(&run(3, None), 0xbc), Ok("bc0003".into()), "as disks show it");
         assert_eq!(reservation_key(&run(3, Some("0x00AB1")), 1), Ok("ab1".into()));

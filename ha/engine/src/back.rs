@@ -1,5 +1,5 @@
-//! A node that is in the cluster again tells the storage that could fence it (`fence_plinth`). That has lives that it refuses for
-//! ever, and initiators that it knows by name alone: these it lets in again.
+//! Notifies the storage servers that can fence this node (`fence_plinth`) when it has rejoined the cluster. A server refuses
+//! fenced incarnations forever, but it readmits the initiators that it knows only by name.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,17 +10,17 @@ use ha_node::{Node, Run, Verb};
 
 use super::BuiltIn;
 
-/// The agent that is asked.
+/// The agent whose devices are notified.
 const AGENT: &str = "fence_plinth";
-/// How long a storage server may take.
+/// The timeout for one storage server.
 const LIMIT: Duration = Duration::from_secs(10);
-/// Between two attempts: first, and at most.
+/// The initial and the maximum retry delay.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-/// The epoch of the life that is told; a later one ends the attempts for the ones before.
+/// The epoch of the incarnation that is being announced. Storing a later epoch ends the retries for earlier ones.
 pub(super) type Told = Arc<AtomicU64>;
 
-/// The storage devices that could fence this node, each once.
+/// Returns the storage devices that can fence this node, without duplicates.
 fn devices(node: &Node) -> Vec<(String, Parameters)> {
     let conf = node.conf();
     let mut all = Vec::new();
@@ -36,7 +36,7 @@ fn devices(node: &Node) -> Vec<(String, Parameters)> {
     all
 }
 
-/// Tells all of them, each on a thread of its own until it has heard.
+/// Notifies each device from its own thread, which retries until it succeeds.
 pub(super) fn tell(node: &Node, agent: &BuiltIn, told: &Told) {
     let by = node.life();
     told.store(by.epoch.0, Ordering::Release);
@@ -62,7 +62,7 @@ pub(super) fn tell(node: &Node, agent: &BuiltIn, told: &Told) {
     }
 }
 
-/// The node has left: nobody needs to hear of it any more.
+/// Stops the notifications, because the node has left the cluster.
 pub(super) fn forget(told: &Told) {
     told.store(0, Ordering::Release);
 }

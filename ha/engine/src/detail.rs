@@ -1,5 +1,5 @@
-//! What `cman_tool debug` adds to the log: everything that the node does and hears, and once a second how it stands with each
-//! other node. Nothing of it is put together while nobody wants it.
+//! The extra log output of `cman_tool debug`: everything that the node does and receives, and the state of each link once a
+//! second. No messages are formatted unless debug logging is on.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -9,18 +9,18 @@ use ha_node::group::News;
 use ha_node::{Event, Node, Output};
 use tracing::Level;
 
-/// Between two reports about the links.
+/// The interval between link reports.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// Rate-limits the link reports.
 #[derive(Debug, Default)]
 pub(super) struct Detail {
-    /// When the links were told of last.
+    /// When the links were last logged.
     told: Option<Mono>,
 }
 
 impl Detail {
-    /// Logs how it stands with the other nodes, where it is time.
+    /// Logs the state of the links to the other nodes, if a report is due.
     pub fn links(&mut self, now: Mono, node: &Node) {
         if !tracing::enabled!(Level::DEBUG) || self.told.is_some_and(|told| now.since(told) < EVERY) {
             return;
@@ -30,7 +30,7 @@ impl Detail {
     }
 }
 
-/// Logs what the node wants done.
+/// Logs an output of the node's state machine.
 pub(super) fn output(output: &Output) {
     if tracing::enabled!(Level::DEBUG)
         && let Some(line) = line(output)
@@ -39,7 +39,7 @@ pub(super) fn output(output: &Output) {
     }
 }
 
-/// None for what is in the log anyway.
+/// Formats an output. Returns `None` for outputs that are logged anyway.
 fn line(output: &Output) -> Option<String> {
     let text = match output {
         Output::Persist { number, .. } => format!("[TOTEM] state {number} goes to stable storage"),
@@ -90,7 +90,7 @@ fn happened(event: &Event) -> Option<String> {
     Some(text)
 }
 
-/// A line for each other node.
+/// Formats one line for each other node.
 fn links(node: &Node) -> Vec<String> {
     let link = |l: ha_link::PeerStatus| {
         let name = node.conf().node(l.id).map_or_else(|| format!("Node{}", l.id), |n| n.name.clone());

@@ -1,7 +1,7 @@
-//! The quorum device, a disk or a witness: a thread of its own that holds it for this node where it can.
+//! The interface to the quorum device, which is a disk or a witness. A dedicated thread tries to hold the device for this node.
 //!
-//! The node's thread tells the device what it has use for; the device answers by work in the node's inbox: `recall` and
-//! `set_device` while it is held, `remembered` once something is kept there.
+//! The cluster thread sends the device the state that it needs. The device replies by queueing work in the node's inbox: `recall`
+//! and `set_device` while it is held, and `remembered` once it has persisted a record.
 
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
@@ -18,28 +18,29 @@ use super::qdisk::QuorumDiskThread;
 use super::quorum_disk::AttachedAs;
 use super::witness::vote::Witness;
 
-/// A device as the node's thread sees it. Only `stop` may wait, and not for long.
+/// The cluster thread's handle to a quorum device. Only `stop` may block, and only briefly.
 pub(super) trait QuorumDevice: Send {
-    /// What this node is a side of, and as whom.
+    /// Reports this node's partition and incarnation.
     fn side(&self, side: Side, life: Life);
-    /// To be kept by the device while this node holds it; `remembered` with that number follows. Of several, the last counts.
+    /// Asks the device to persist `memory` while this node holds it. The device confirms with `remembered` and the same number. A
+    /// newer request supersedes older ones.
     fn remember(&self, number: u64, memory: Vec<u8>);
-    /// These lives of a node can do nothing any more; all that there were, where none is named.
+    /// Reports that `node` is fenced up to `incarnation`. `None` means all its incarnations so far.
     fn fenced(&self, node: NodeId, incarnation: Option<Incarnation>);
-    /// As people are told.
+    /// Returns the device's status for display.
     fn status(&self) -> QuorumDisk;
-    /// Members that have not been writing to it, although this node can.
+    /// Returns the members that have not been writing to the device, although this node can.
     fn absent_members(&self) -> Vec<NodeId> {
         Vec::new()
     }
-    /// The node is about to leave. Where the others would have to wait for the device then, one of them gets it now; `done` is dropped
-    /// after that.
+    /// Prepares for this node to leave. If the others would then have to wait for the device, hands it over to one of them now.
+    /// Drops `done` afterwards.
     fn give_way(&self, _done: SyncSender<()>) {}
-    /// The node does not hold it any more, and goes on without it: it is given back.
+    /// Releases the device. The node no longer holds it, and continues without it.
     fn stop(self: Box<Self>);
 }
 
-/// What a device is started with.
+/// The context that a quorum device is started with.
 pub(super) struct Around {
     pub root: Root,
     pub key: ClusterKey,
@@ -49,7 +50,7 @@ pub(super) struct Around {
     pub inbox: Arc<Inbox>,
 }
 
-/// The device of the node's configuration.
+/// Starts the quorum device in the node's configuration, if there is one.
 pub(super) fn start(node: &Node, around: &Around) -> Option<Box<dyn QuorumDevice>> {
     let settings = node.conf().quorumd.as_ref()?;
     match &settings.witness {

@@ -1,10 +1,10 @@
-//! Files that hold what a machine wants to be kept, as the machine defines it.
+//! Versioned files for the data that a state machine persists, in the format that the state machine defines.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// The first version of such a file. Version 0 had the same fields.
+/// Wraps a value as version 1 of such a file. Version 0 had the same fields.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct Document<T>(pub T);

@@ -1,4 +1,4 @@
-//! The thread that owns the node.
+//! The cluster thread, which owns and drives the node's state machine.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
@@ -27,17 +27,17 @@ use super::sockets::{Heard, Sockets};
 use super::store::Writer;
 use super::{BuiltIn, NotFenced, Surroundings, Watcher, agents, back};
 
-/// Between two looks for names that are not found.
+/// The retry interval for host names that do not resolve.
 const NAMES: Duration = Duration::from_secs(5);
-/// How long an ordinary thread, which may have to wait for a processor, is given to let go of the inbox.
+/// How long to wait for a normal-priority thread, which may be waiting for a CPU, to release the inbox lock.
 const MOMENT: Duration = Duration::from_millis(1);
 
-/// Something to do on the thread.
+/// A closure to run on the cluster thread.
 type Work = Box<dyn FnOnce(&mut Driver, &mut Cx<'_>) + Send>;
 
-/// Work from other threads.
+/// The queue of work from other threads.
 pub(super) struct Inbox {
-    /// None once nobody takes it any more.
+    /// `None` once the inbox is closed.
     work: Mutex<Option<Vec<Work>>>,
     wake: OwnedFd,
 }
@@ -52,11 +52,11 @@ impl Inbox {
         self.work.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Work that comes too late is dropped, and with it what would tell its end.
+    /// Queues work. If the inbox is closed, the work is dropped, together with any reply channel that it holds.
     pub fn put(&self, work: Work) {
         if let Some(all) = &mut *self.lock() {
             all.push(work);
-            // It fails only where the counter is full, and then it wakes anyway.
+            // The write fails only if the counter is full, in which case the thread wakes anyway.
             let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
         }
     }
@@ -65,7 +65,7 @@ impl Inbox {
         self.lock().is_none()
     }
 
-    /// Waits for nobody. What is not taken now wakes the thread again.
+    /// Takes the queued work without blocking on the lock. Any work that is left wakes the thread again.
     fn take(&self) -> Vec<Work> {
         let mut work = match self.work.try_lock() {
             Ok(work) => work,
@@ -75,34 +75,34 @@ impl Inbox {
                 return Vec::new();
             }
         };
-        // Nothing there is no error.
+        // An empty counter is not an error.
         let _ = rustix::io::read(&self.wake, &mut [0; 8]);
         work.as_mut().map(mem::take).unwrap_or_default()
     }
 }
 
-/// Closes the inbox also where the thread panics.
+/// Closes the inbox when dropped, even if the thread panics.
 pub(super) struct Closer(pub Arc<Inbox>);
 
 impl Drop for Closer {
     fn drop(&mut self) {
-        // Dropped outside of the lock.
+        // Drop the pending work outside the lock.
         let late = self.0.lock().take();
         drop(late);
     }
 }
 
-/// See the module.
+/// Connects the node's state machine to sockets, stable storage, fence agents and the quorum device.
 pub(super) struct Driver {
     pub node: Node,
     pub report: Report,
-    /// Who waits for the end of a drill.
+    /// The callers that wait for a fence drill to finish.
     pub drills: Vec<SyncSender<Result<Vec<Check>, String>>>,
-    /// Who waits for all to go by another cluster.conf, by ticket.
+    /// The callers that wait for all nodes to adopt a new cluster.conf, by ticket.
     pub askers: BTreeMap<u64, SyncSender<Result<Change, Objection>>>,
-    /// What the groups of this node hear goes there.
+    /// The event queues of this node's groups.
     pub groups: Mails,
-    /// Who waits for this node to be out.
+    /// The callers that wait for this node to leave the cluster.
     pub leavers: Vec<SyncSender<()>>,
     pub fence_monitor: FenceMonitor,
     sockets: Sockets,
@@ -112,18 +112,18 @@ pub(super) struct Driver {
     watcher: Watcher,
     agent: BuiltIn,
     uses_iscsi: Arc<dyn Fn() -> bool + Send + Sync>,
-    /// The life that the storage is told of.
+    /// The incarnation that is being announced to the storage servers.
     back: back::Told,
     around: device::Around,
     /// The quorum device, and the settings that it was started with.
     device: Option<Box<dyn QuorumDevice>>,
     settings: Option<Quorumd>,
-    /// The one before is still about to end.
+    /// Whether the previous quorum device is still stopping.
     stopping: bool,
-    /// Names that were not found, and whether somebody looks for them.
+    /// The names that did not resolve, and whether a lookup is in progress.
     lost: Vec<Problem>,
     seeking: bool,
-    /// What the device was told last.
+    /// The partition and incarnation that were last reported to the device.
     told: Option<(Side, Life)>,
     detail: Detail,
     left: bool,
@@ -216,7 +216,7 @@ impl Driver {
         tracing::info!("this node has left the cluster");
     }
 
-    /// Until something comes, or the node wants to be called.
+    /// Sleeps until there is input or the node's next deadline.
     fn sleep(&self) -> io::Result<()> {
         let left = self.node.next_deadline().since(reactor::clock::now()).min(HEARTBEAT_INTERVAL);
         let time = Timespec {
@@ -247,7 +247,7 @@ impl Driver {
         self.fence_monitor.poll(cx.now, &self.node, &self.agent, &self.inbox);
     }
 
-    /// Does what the node wants.
+    /// Executes the state machine's pending outputs.
     fn obey(&mut self, cx: &mut Cx<'_>) {
         while let Some(output) = self.node.poll_output() {
             self.report.follow(self.node.me(), cx.unix, &output);
@@ -286,7 +286,7 @@ impl Driver {
         }
     }
 
-    /// Another device where the configuration has another one, and what this node is a side of.
+    /// Replaces the quorum device if its configuration has changed, and reports this node's partition to it.
     fn tell_device(&mut self, cx: &mut Cx<'_>) {
         if self.node.conf().quorumd != self.settings {
             if let Some(device) = self.device.take() {
@@ -307,7 +307,7 @@ impl Driver {
         }
     }
 
-    /// Its end may take a while, and the next one begins after it.
+    /// Stops a device in the background, because that may take a while. The next device starts afterwards.
     fn stop_device(&mut self, device: Box<dyn QuorumDevice>) {
         let inbox = Arc::clone(&self.inbox);
         let body = move || {
@@ -315,13 +315,13 @@ impl Driver {
             inbox.put(Box::new(|driver, _| driver.stopping = false));
         };
         let thread = std::thread::Builder::new().name("device-end".into()).spawn(body);
-        // Where there is no thread, nobody says good-bye to the device: its lease runs out.
+        // If the thread could not start, the device is not released explicitly, and its lease expires instead.
         self.stopping = thread.is_ok();
-        // What follows from that is done in the next turn, which comes at once.
+        // Trigger the next loop iteration immediately, to handle the consequences.
         self.inbox.put(Box::new(|_, _| {}));
     }
 
-    /// Looks for names that are not found.
+    /// Retries the lookup of names that did not resolve.
     fn seek(&mut self) {
         let is_lost = !self.lost.is_empty() || self.node.addresses().values().any(Vec::is_empty);
         if !is_lost || mem::replace(&mut self.seeking, true) {
@@ -344,7 +344,7 @@ impl Driver {
         }
     }
 
-    /// For whoever asks now.
+    /// Refreshes the report for a status request.
     pub fn look_around(&mut self) {
         self.report.device = self.device.as_ref().map(|device| device.status());
         let store =
@@ -362,7 +362,7 @@ impl Driver {
 
     fn answer(&mut self, ticket: u64, result: Result<Change, Objection>) {
         if let Some(asker) = self.askers.remove(&ticket) {
-            // Who asked may have given up.
+            // The caller may have timed out.
             let _ = asker.send(result);
         }
     }
@@ -377,7 +377,7 @@ impl Driver {
             }
             Event::Drilled(checks) => {
                 for drill in self.drills.drain(..) {
-                    // Who asked may have given up.
+                    // The caller may have timed out.
                     let _ = drill.send(Ok(checks.clone()));
                 }
             }
@@ -390,7 +390,7 @@ impl Driver {
         }
     }
 
-    /// Runs a fence agent on a thread of its own.
+    /// Runs a fence agent on its own thread.
     fn fence(&mut self, run: Run) {
         let conf = self.node.conf();
         let name = conf.node(run.node).map_or_else(|| run.node.to_string(), |n| n.name.clone());
@@ -407,7 +407,7 @@ impl Driver {
                     Err(why) if is_unused => driver.node.unused_storage_unreachable(cx, id, why),
                     result => driver.node.device_done(cx, id, result),
                 }
-                // It may have joined again since it asked.
+                // The node may have rejoined since it made the request.
                 if refused && driver.node.life().is_within(&by) {
                     driver.node.refused(cx);
                 }

@@ -1,7 +1,8 @@
-//! Checks in the background that this node could fence the other members, so that `plinth status` reports it before a failure does.
+//! Checks in the background that this node can fence the other members, so that `plinth status` reports a broken device before a
+//! failure exposes it.
 //!
-//! The built-in agents are asked for their status. For an external agent only the program is looked for: many power switches accept
-//! one session at a time, and a check must never delay a real fence.
+//! Built-in agents are asked for their status. For an external agent, the check only verifies that the program exists: many power
+//! switches accept one session at a time, and a check must never delay a real fence.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,21 +15,21 @@ use ha_node::{Cx, Node, Run, Verb};
 use super::driver::{Driver, Inbox};
 use super::{BuiltIn, agents};
 
-/// Between two checks while all devices work.
+/// The interval between checks while all devices work.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Between two checks while a device fails.
+/// The interval between checks while a device is failing.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The cluster thread calls for every datagram, but the members are compared only this often.
+/// The cluster thread polls for every datagram, but the members are compared only this often.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long one device may take.
+/// The timeout for one device.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Consecutive failed checks before they are reported: a server may be restarting.
+/// The number of consecutive failed checks before a problem is reported. A server may only be restarting.
 const FAILURES_TO_REPORT: u32 = 3;
 
-/// See the module.
+/// The schedule and results of the background fence device checks.
 #[derive(Debug, Default)]
 pub(super) struct FenceMonitor {
-    /// The `config_version` and the members that the results are about.
+    /// The `config_version` and the members that the results apply to.
     subject: (u64, Vec<NodeId>),
     next_poll: Mono,
     due: Mono,
@@ -37,7 +38,7 @@ pub(super) struct FenceMonitor {
     problems: Vec<String>,
 }
 
-/// The usable members other than this node; none unless this node could fence now.
+/// Returns the usable members other than this node. The list is empty unless this node could fence now.
 fn peers(node: &Node) -> Vec<NodeId> {
     let view = node.view().filter(|view| view.quorate && node.is_usable(node.me()));
     view.into_iter()

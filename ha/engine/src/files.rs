@@ -1,4 +1,4 @@
-//! cluster.conf while the node runs: names are looked up and files written on a thread of their own, one after the other.
+//! Handles cluster.conf changes at run time. A dedicated thread resolves names and writes files, one job at a time.
 
 use std::fs::File;
 use std::io;
@@ -13,24 +13,25 @@ use state::write_durably;
 use super::document::Document;
 use super::places::Places;
 
-/// What is kept beside cluster.conf, below the root.
+/// The path, below the root, of the record that accompanies cluster.conf.
 pub(super) const RECORD: &str = "/var/lib/plinth/cluster/configuration";
-/// cluster.conf has the passwords of fence devices in it, and so has a text that is prepared.
+/// The file mode. Both cluster.conf and a prepared configuration contain fence device passwords.
 const MODE: u32 = 0o640;
-/// Jobs that wait for a slow disk or name server.
+/// The maximum number of jobs that can queue behind a slow disk or name server.
 const WAITING_MAX: usize = 64;
 
-/// Where the files are.
+/// The paths of cluster.conf and its record.
 #[derive(Clone, Debug)]
 pub(super) struct Files {
     pub conf: PathBuf,
     pub record: PathBuf,
-    /// Whose they are.
+    /// The local node.
     pub me: NodeId,
 }
 
 impl Files {
-    /// What was kept. A file that cannot be understood is an error: it may hold what the others go by.
+    /// Reads the persisted record. An unparsable file is an error, because it may hold the configuration that the other nodes
+    /// use.
     pub fn read_record(path: &Path) -> io::Result<ConfigurationRecord> {
         let Document(record) = state::read(path)?.unwrap_or_default();
         Ok(record)
@@ -40,8 +41,8 @@ impl Files {
         state::write_reserved(&self.record, &Document(record.clone()), MODE).map_err(|e| e.to_string())
     }
 
-    /// Puts the text in place of cluster.conf. What was there stays as `cluster.conf.old`, also what `ccs_tool` changed in it
-    /// and nobody gave to the cluster.
+    /// Replaces cluster.conf with `text`. The previous file is saved as `cluster.conf.old`, including any `ccs_tool` edits that
+    /// were never applied to the cluster.
     fn install(&self, text: &str) -> io::Result<()> {
         let dir = File::open(self.conf.parent().unwrap_or(Path::new("/")))?;
         flock(&dir, FlockOperation::LockExclusive)?;
@@ -65,7 +66,7 @@ impl Files {
         match work {
             Work::Prepare { conf, record, is_new } => {
                 let places = Places::find(&conf, Some(self.me));
-                // What others go by already counts, and its names are looked up again.
+                // A configuration that other nodes already use is accepted regardless, and its names are resolved again later.
                 if let Some(problem) = places.problems.first().filter(|_| is_new) {
                     return Err(problem.to_string());
                 }
@@ -80,7 +81,7 @@ impl Files {
         }
     }
 
-    /// Starts the thread; `done` is called at the end of each job.
+    /// Starts the thread, which calls `done` after each job.
     pub fn start(
         self,
         done: impl Fn(u64, Result<Addresses, String>) + Send + 'static,
@@ -114,7 +115,7 @@ mod tests {
         assert_eq!(record().unwrap(), kept);
         std::fs::write(&files.record, "{").unwrap();
         assert!(record().is_err());
-        // As the release before wrote it.
+        // The format of the previous release.
         std::fs::write(&files.record, r#"{"settled":7,"prepared":null}"#).unwrap();
         assert_eq!(record().unwrap(), kept);
     }

@@ -1,4 +1,4 @@
-//! For tests/fuzz: a node that starts with whatever its stable storage holds, and answers whatever it is asked.
+//! Fuzz targets for tests/fuzz: a node that starts from arbitrary persisted state and handles arbitrary requests.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::store::read as read_state;
 
-/// Outputs that may follow from a minute; more would never end.
+/// The maximum number of outputs in a simulated minute. More indicates an endless loop.
 const OUTPUTS_MAX: usize = 20_000;
 /// Seconds since 1970.
 const NOW: u64 = 1_700_000_000;
@@ -65,7 +65,7 @@ impl World {
 }
 
 impl World {
-    /// The first of so many nodes, just started; the others are not there.
+    /// Starts the first of `nodes` nodes. The others are absent.
     fn alone(nodes: u32, incarnation: u64, stored: Stored, mark: Mark) -> World {
         let (mut random, now) = (SeededRandom::new(1), Mono::from_nanos(1_000_000_000));
         let conf = ClusterConf {
@@ -93,8 +93,8 @@ impl World {
     }
 }
 
-/// Starts the only node of a cluster with `state` as the file of its stable storage. A file that was not written like this is
-/// refused; with any other one the node comes up in a view of its own, and tells about itself.
+/// Starts a single-node cluster with `state` as its state file. A malformed file is rejected. With any other file, the node must
+/// form its own view and report its status.
 pub fn fuzz_state(state: &[u8]) {
     let Ok((incarnation, stored, mark)) = read_state(state) else { return };
     let epoch = stored.epoch;
@@ -105,7 +105,7 @@ pub fn fuzz_state(state: &[u8]) {
     assert!(!said.is_empty() && report.cluster(node).generation > epoch.0);
 }
 
-/// A question's body, where it is one; it is the same after it was written and read again.
+/// Deserializes a request body, if it is a valid `T`, and checks that it survives a round trip.
 fn read<T: Serialize + DeserializeOwned + PartialEq + Debug>(body: &Value) -> Option<T> {
     let read: T = serde_json::from_value(body.clone()).ok()?;
     let again = serde_json::to_value(&read).and_then(serde_json::from_value);
@@ -113,8 +113,8 @@ fn read<T: Serialize + DeserializeOwned + PartialEq + Debug>(body: &Value) -> Op
     Some(read)
 }
 
-/// Asks the first of one or two nodes what each line of `input` says, as JSON, in every way that it can be understood: nothing
-/// may panic, and the node stays in its view.
+/// Sends each JSON line of `input`, as every request type that it matches, to the first node of a one- or two-node cluster.
+/// Nothing may panic, and the node must stay in its view.
 pub fn fuzz_questions(input: &[u8]) {
     let questions: Vec<Value> =
         input.split(|&b| b == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect();
@@ -133,7 +133,7 @@ pub fn fuzz_questions(input: &[u8]) {
             explain(&cx, node, find(node, &name));
         }
         if let Some(id) = read::<Whom>(body).and_then(|whom| find(node, &whom.node)) {
-            // Nobody is there who could do it, or who it could be done to, but for one that is to be fenced already.
+            // With no other member present, the request can succeed only for a node that is already due to be fenced.
             let wanted = node.victims(&cx).iter().any(|victim| victim.node == id);
             assert_eq!(node.fence(&mut cx, id).is_ok(), wanted);
             let _ = node.acknowledge(&mut cx, id);

@@ -1,4 +1,4 @@
-//! rgmanager's words that trees are made of: failover domains, and resources as they are written.
+//! Parses the building blocks of rgmanager's trees: failover domains and resource definitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,14 +10,14 @@ use super::{DOMAINS_MAX, Definition, Domain, OPS_MAX, Op, Operation, RESOURCES_M
 use crate::findings::{place, shown, start};
 use crate::xml::{elements, named};
 
-/// The definitions so far.
+/// The resource definitions parsed so far.
 #[derive(Default)]
 pub(super) struct Catalog<'a, 'i> {
-    /// Where each is written.
+    /// The XML element of each definition.
     pub nodes: Vec<Xml<'a, 'i>>,
-    /// By element and name.
+    /// Definition indexes by tag and name.
     pub index: BTreeMap<(&'a str, &'a str), usize>,
-    /// Element, attribute and value of what has to be unique.
+    /// The (tag, attribute, value) triples that are in use, for attributes that must be unique.
     taken: BTreeSet<(&'a str, &'a str, &'a str)>,
 }
 
@@ -52,7 +52,7 @@ fn members(reader: &mut Reader, domain: Xml, ordered: bool) -> Vec<(usize, Optio
     for node in reader.children(domain, &["failoverdomainnode"]) {
         reader.only(node, &[&["name", "priority"]]);
         let Some(name) = reader.found.required(node, "name") else { continue };
-        // A node that was taken out of the cluster stays behind in its domains, and rgmanager goes on.
+        // A node that was removed from the cluster often remains in its domains, and rgmanager tolerates that.
         let Some(host) = reader.rm.host(name) else {
             let hint = reader.near(name, reader.rm.hosts.iter().map(|host| host.name.as_str()));
             reader.found.warn(
@@ -82,7 +82,7 @@ fn members(reader: &mut Reader, domain: Xml, ordered: bool) -> Vec<(usize, Optio
     members
 }
 
-/// `resources`: by type, as rgmanager lists them.
+/// Parses the `resources` section, sorted by type as rgmanager lists it.
 pub(super) fn shared<'a, 'i>(reader: &mut Reader, catalog: &mut Catalog<'a, 'i>, section: Xml<'a, 'i>) {
     let mut all: Vec<Xml> = elements(section).collect();
     all.sort_by_key(|node| tag(*node));
@@ -97,7 +97,7 @@ pub(super) fn shared<'a, 'i>(reader: &mut Reader, catalog: &mut Catalog<'a, 'i>,
     }
 }
 
-/// Reads `node` as a resource; its index among the definitions.
+/// Parses `node` as a resource definition, and returns its index.
 pub(super) fn define<'a, 'i>(
     reader: &mut Reader,
     catalog: &mut Catalog<'a, 'i>,
@@ -165,7 +165,7 @@ fn kind_of(reader: &mut Reader, node: Xml) -> &'static Kind {
     })
 }
 
-/// Those that begin with `__` are about a place in a tree, and not for the agent.
+/// Returns the attributes for the agent. Those that start with `__` describe a position in a tree and are left out.
 fn attributes(reader: &mut Reader, node: Xml, kind: &Kind) -> Vec<(String, String)> {
     let position = |name: &str| kind.attributes().position(|known| known == name);
     let mut all = reader.parameters(node);

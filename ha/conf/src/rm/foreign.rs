@@ -1,7 +1,8 @@
-//! Top-level elements of third-party agents. rgmanager runs any agent's element directly in `rm`; products such as Proxmox VE use that.
+//! Top-level elements of third-party agents. rgmanager runs any agent's element that is directly in `rm`, and products such as
+//! Proxmox VE rely on that.
 //!
-//! Such an element is reported and not run, and the other services start. A misspelled or CIB-style service or constraint remains an
-//! error, because ignoring it could stop a service or start one in the wrong place.
+//! Such an element is reported but not run, and the other services still start. A misspelled or CIB-style service or constraint
+//! remains an error, because ignoring it could stop a service or start one on the wrong node.
 
 use roxmltree::Node as Xml;
 
@@ -10,7 +11,7 @@ use super::reader::{Reader, tag};
 use crate::findings::{shown, start};
 use crate::xml::elements;
 
-/// Foreign elements that are listed in the status.
+/// The maximum number of foreign elements that the status lists.
 const LISTED_MAX: usize = 16;
 /// Attributes that mark a resource or a constraint in Pacemaker's syntax.
 const PACEMAKER_ATTRIBUTES: &[&str] = &["agent", "class", "rsc", "with-rsc", "first", "then", "score"];

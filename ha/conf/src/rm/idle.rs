@@ -1,13 +1,13 @@
-//! Settings of pacemaker that are in most configurations and change nothing here. Each is accepted, and that is said.
+//! Common Pacemaker settings that have no effect in Plinth. Each is accepted with a note.
 
 use roxmltree::Node as Xml;
 
 use super::reader::Reader;
 
-/// Attributes that have no effect for one reason.
+/// Attributes that have no effect, all for the same reason.
 pub(super) struct Idle {
     names: &'static [&'static str],
-    /// Values that ask for what is done anyway: nothing is said of them.
+    /// Values that match Plinth's behaviour anyway, and so produce no note.
     true_anyway: &'static [&'static str],
     why: &'static str,
 }
@@ -90,7 +90,8 @@ pub(super) fn names(table: &[Idle]) -> impl Iterator<Item = &'static str> {
     table.iter().flat_map(|idle| idle.names.iter().copied())
 }
 
-/// Attributes of `node` other than the `known` are said to have no effect where `tables` has them, and are problems otherwise.
+/// Checks the attributes of `node` that are not in `known`. Those listed in `tables` get a note that they have no effect, and all
+/// others are errors.
 pub(super) fn only(reader: &mut Reader, node: Xml, known: &[&[&str]], tables: &[&[Idle]]) {
     let others: Vec<&str> = tables.iter().flat_map(|table| names(table)).collect();
     reader.only_or(node, known, &others);

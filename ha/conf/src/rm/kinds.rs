@@ -1,43 +1,44 @@
-//! rgmanager's types of resources, as their agents' metadata describe them: attributes, and the order of children.
+//! rgmanager's resource types as their agents' metadata describe them: their attributes and the order of their children.
 
-/// A type.
+/// An rgmanager resource type.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Kind {
-    /// The element's name; empty for a type that is not known here.
+    /// The element's tag. Empty for an unknown type.
     pub name: &'static str,
-    /// Its attributes, with spaces between them; the first one names a resource.
+    /// The space-separated attribute names. The first is the primary attribute, which names the resource.
     attributes: &'static str,
-    /// It has others, too, which only its agent knows.
+    /// Whether the type has further attributes that only its agent knows.
     pub open: bool,
-    /// No two resources of the type have the same value of one of these.
+    /// Attributes whose values must be unique among resources of this type.
     pub unique: &'static [&'static str],
-    /// These have to be there.
+    /// Mandatory attributes.
     pub required: &'static [&'static str],
-    /// Where these are not given, they are that attribute of the parent, or with `TYPE%` of the nearest ancestor of that type.
+    /// Attributes that are inherited if omitted, each with its source: an attribute of the parent or, with the prefix `TYPE%`, of
+    /// the nearest ancestor of that type.
     pub inherited: &'static [(&'static str, &'static str)],
-    /// A resource is used in one place only.
+    /// Whether a resource of this type may be used only once.
     pub once: bool,
-    /// Children of these types have a level at which they start, and one at which they stop. Others start last and stop first.
+    /// The start and stop levels of child types. Children of other types start last and stop first.
     pub(super) levels: &'static [(&'static str, u8, u8)],
 }
 
 impl Kind {
-    /// That of an element.
+    /// Returns the type for an element's tag.
     pub fn of(tag: &str) -> &'static Kind {
         KINDS.iter().find(|kind| kind.name == tag).unwrap_or(&OTHER)
     }
 
-    /// Its attributes.
+    /// Returns the names of the type's attributes.
     pub fn attributes(&self) -> impl Iterator<Item = &'static str> + use<> {
         self.attributes.split_whitespace()
     }
 
-    /// The one that names a resource.
+    /// Returns the attribute that names a resource.
     pub fn primary(&self) -> &'static str {
         self.attributes().next().unwrap_or_default()
     }
 
-    /// The levels of a child's start and stop.
+    /// Returns the start and stop levels of a child type.
     pub(super) fn levels_of(&self, child: &str) -> (u8, u8) {
         self.levels
             .iter()
@@ -72,7 +73,7 @@ const NFSLOCK: &[(&str, &str)] = &[("nfslock", "service%nfslock")];
 const MOUNT: &[&str] = &["mountpoint", "device"];
 const BELOW_A_MOUNT: &[(&str, u8, u8)] = &[("fs", 1, 3), ("clusterfs", 1, 3), ("nfsexport", 3, 1)];
 
-/// An agent of somebody's own.
+/// The type of a user-defined agent.
 pub(super) static OTHER: Kind = open("", "name");
 
 pub(super) static KINDS: &[Kind] = &[

@@ -1,8 +1,8 @@
-//! The `rm` section of cluster.conf: services in rgmanager's words and in pacemaker's, as one model ([`Rm`]).
+//! Parses the `rm` section of cluster.conf. Services in rgmanager's and in Pacemaker's syntax become one model ([`Rm`]).
 //!
-//! It is read apart from the rest: a mistake in a service keeps no node from its cluster. What rgmanager passes over in its own
-//! words (an attribute that it does not know, a domain that is not there) is a warning, so that files which work there are read.
-//! In pacemaker's words every unknown name is a problem.
+//! The section is parsed separately, so that a mistake in a service cannot keep a node out of the cluster. Mistakes that
+//! rgmanager tolerates in its own syntax, such as an unknown attribute or a missing domain, are warnings, so that files that work
+//! with rgmanager are accepted. In Pacemaker's syntax, every unknown name is an error.
 
 mod circles;
 mod constraints;
@@ -31,21 +31,21 @@ use crate::Problem;
 use crate::findings::start;
 use crate::xml::{named, open};
 
-/// Resources of all services together.
+/// The maximum number of resources across all services.
 pub const RESOURCES_MAX: usize = 4096;
-/// Resources of one service.
+/// The maximum number of resources in one service.
 pub const SERVICE_RESOURCES_MAX: usize = 256;
-/// Resources in each other, the service counted.
+/// The maximum nesting depth of resources, including the service.
 pub const DEPTH_MAX: usize = 16;
-/// Locations, colocations, orders and `depend`s together.
+/// The maximum total number of locations, colocations, orders and `depend` entries.
 pub const CONSTRAINTS_MAX: usize = 8192;
-/// Failover domains.
+/// The maximum number of failover domains.
 pub const DOMAINS_MAX: usize = 1024;
-/// Instances of one clone.
+/// The maximum number of instances of one clone.
 pub const INSTANCES_MAX: usize = 64;
-/// `op`s or `action`s in one element.
+/// The maximum number of `op` or `action` children of one element.
 pub const OPS_MAX: usize = 16;
-/// Failures that `migration-threshold` and `max_restarts` can ask for.
+/// The highest failure count that `migration-threshold` and `max_restarts` support.
 pub const COUNT_MAX: usize = 100;
 
 const POLICY: &[&str] = &[
@@ -75,33 +75,34 @@ pub(crate) const ELEMENTS: &[&str] = &[
     "order",
 ];
 
-/// An `rm` that is in order.
+/// The result of parsing a valid `rm` section.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reading {
-    /// What it says.
+    /// The parsed model.
     pub rm: Rm,
-    /// Settings that are accepted and have no effect here, with the reason.
+    /// Accepted settings that have no effect in Plinth, each with the reason.
     pub notes: Vec<Problem>,
-    /// What is accepted, and most likely not what was meant.
+    /// Accepted settings that are probably mistakes.
     pub warnings: Vec<Problem>,
 }
 
-/// Whether an attribute of `rm` is one of pacemaker's properties.
+/// Whether an attribute of `rm` is a Pacemaker cluster property.
 pub fn is_property(name: &str) -> bool {
     properties().any(|known| known == name)
 }
 
-/// Those properties; first the ones that have an effect.
+/// Returns the Pacemaker cluster properties, starting with those that have an effect.
 pub fn properties() -> impl Iterator<Item = &'static str> {
     POLICY.iter().copied().chain(idle::names(idle::PROPERTIES))
 }
 
-/// Whether an attribute of `rm` is a default of a meta attribute.
+/// Whether an attribute of `rm` sets the default for a meta attribute.
 pub fn is_default(name: &str) -> bool {
     primitives::DEFAULTS.contains(&name) || idle::names(idle::META).any(|known| known == name)
 }
 
-/// Reads the services of the cluster.conf `text`; all of their problems, or those of the rest of the file, where there are any.
+/// Parses the services in the cluster.conf `text`. On failure, returns all problems in the services, or those in the rest of the
+/// file if that is invalid.
 pub fn read(text: &str) -> Result<Reading, Vec<Problem>> {
     let host =
         |node: crate::ClusterNode| Host { id: node.id, name: node.name, standby: false, maintenance: false };
@@ -123,7 +124,7 @@ fn section(reader: &mut Reader, rm: Xml) {
     foreign::report(reader, rm);
     let children = reader.children_except(rm, ELEMENTS, foreign::is_foreign);
     let mut catalog = Catalog::default();
-    // Nothing has to be written before what names it.
+    // Parse definitions first, so that the file may refer to them before it defines them.
     for &node in &children {
         match tag(node) {
             "failoverdomains" => definitions::domains(reader, node),
@@ -180,7 +181,7 @@ fn policy(reader: &mut Reader, rm: Xml) {
             .map(|name| reader.found.flag(rm, name));
     reader.rm.policy = Policy {
         opt_in: symmetric == Some(false),
-        // `disabled` keeps rgmanager from running: services are somebody else's then.
+        // `disabled` stops rgmanager from running, which means that something else manages the services.
         maintenance: maintenance == Some(true) || disabled == Some(true),
         retries_starts: fatal == Some(false),
         no_quorum: reader.choice(rm, "no-quorum-policy", answers).unwrap_or_default(),

@@ -1,4 +1,4 @@
-//! What both vocabularies become. Things name each other by their index in the lists of [`Rm`].
+//! The common model for rgmanager's and Pacemaker's syntax. Items refer to each other by their index in the lists of [`Rm`].
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,76 +9,76 @@ use serde::{Deserialize, Serialize};
 use super::Score;
 use super::kinds::Kind;
 
-/// All that `rm` says.
+/// The complete content of the `rm` section.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rm {
-    /// The cluster's nodes, by name.
+    /// The cluster's nodes, sorted by name.
     pub hosts: Vec<Host>,
-    /// What holds for all services.
+    /// The settings that apply to all services.
     pub policy: Policy,
-    /// `failoverdomain`s.
+    /// The `failoverdomain` elements.
     pub domains: Vec<Domain>,
-    /// rgmanager's resources as they are written, used or not.
+    /// rgmanager's resource definitions, including unused ones.
     pub definitions: Vec<Definition>,
-    /// In the order of the file.
+    /// The services in file order.
     pub services: Vec<Service>,
-    /// Service after service, each in the order of its start.
+    /// All resources, grouped by service and in start order within each.
     pub resources: Vec<Resource>,
-    /// The resources that each name of the file stands for.
+    /// The range of resources that each name in the file refers to.
     pub names: BTreeMap<String, Range<usize>>,
-    /// `location`s.
+    /// The `location` constraints.
     pub locations: Vec<Location>,
-    /// `colocation`s. They lead from no service back to itself.
+    /// The `colocation` constraints, which contain no cycle among services.
     pub colocations: Vec<Colocation>,
-    /// `order`s, and `depend`.
+    /// The `order` constraints and `depend` attributes.
     pub orders: Vec<Order>,
-    /// The start and the promotion of each resource, after all that they have to wait for.
+    /// The start and promote events of all resources, in dependency order.
     pub events: Vec<(usize, Role)>,
     /// Top-level resources of third-party rgmanager agents, which are not run: the element's name and its line.
     pub foreign: Vec<(String, u32)>,
 }
 
 impl Rm {
-    /// The resources that `name` stands for; `service:` and `vm:` may be left out.
+    /// Returns the resources that `name` refers to. The prefixes `service:` and `vm:` are optional.
     pub fn named(&self, name: &str) -> Option<Range<usize>> {
         ["", "service:", "vm:"].iter().find_map(|kind| self.names.get(&format!("{kind}{name}"))).cloned()
     }
 
-    /// The node of that name.
+    /// Returns the index of the node called `name`.
     pub fn host(&self, name: &str) -> Option<usize> {
         self.hosts.iter().position(|host| base::text::same_name(&host.name, name))
     }
 
-    /// The service that a resource is part of.
+    /// Returns the service that a resource belongs to.
     #[inline]
     pub fn service_of(&self, resource: usize) -> &Service {
         &self.services[self.resources[resource].service]
     }
 
-    /// Whether each instance of `order.then` waits for the one on its own node alone.
+    /// Whether each instance of `order.then` waits only for the instance on its own node.
     pub fn is_interleaved(&self, order: &Order) -> bool {
         self.service_of(order.first.start).clone.is_some()
             && self.service_of(order.then.start).clone.is_some_and(|clone| clone.interleave)
     }
 }
 
-/// A node, as a place for services.
+/// A node on which services can run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Host {
     /// `clusternode/@nodeid`.
     pub id: NodeId,
     /// `clusternode/@name`.
     pub name: String,
-    /// Nothing may run there.
+    /// Whether the node is in standby, so that nothing may run on it.
     pub standby: bool,
-    /// Nothing is started or stopped there.
+    /// Whether the node is in maintenance, so that nothing is started or stopped on it.
     pub maintenance: bool,
 }
 
 /// Attributes of `rm`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
-    /// `symmetric-cluster="0"`: pacemaker's resources run only on nodes that a `location` names for them.
+    /// `symmetric-cluster="0"`: Pacemaker-style resources run only on nodes that a `location` allows for them.
     pub opt_in: bool,
     /// `maintenance-mode`: nothing is started or stopped.
     pub maintenance: bool,
@@ -88,17 +88,17 @@ pub struct Policy {
     pub no_quorum: NoQuorum,
 }
 
-/// What a side without quorum does.
+/// What a partition does without quorum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum NoQuorum {
     /// Stops everything.
     #[default]
     Stop,
-    /// Touches nothing.
+    /// Leaves all resources as they are.
     Freeze,
-    /// Goes on, and still waits for lost nodes to be fenced.
+    /// Continues, but still waits for failed nodes to be fenced.
     Ignore,
-    /// Demotes promotable clones, and stops all else.
+    /// Demotes promotable clones, and stops everything else.
     Demote,
     /// Fences its own nodes.
     Suicide,
@@ -109,68 +109,68 @@ pub enum NoQuorum {
 pub struct Domain {
     /// `@name`.
     pub name: String,
-    /// Priorities count.
+    /// Whether the members' priorities apply.
     pub ordered: bool,
-    /// Its services run on no other nodes.
+    /// Whether the domain's services may run only on its members.
     pub restricted: bool,
-    /// A service that runs on a member stays there when a better one comes.
+    /// Whether a service that runs on a member stays there when a preferred member joins.
     pub nofailback: bool,
-    /// Hosts, each with its priority: 1 is the best, 100 the worst, and none comes after that.
+    /// The member hosts and their priorities, from 1 (best) to 100 (worst). Members without a priority rank last.
     #[serde(skip)]
     pub members: Vec<(usize, Option<u32>)>,
 }
 
-/// One of rgmanager's resources, a `service` among them.
+/// The definition of an rgmanager resource, which may be a `service`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Definition {
-    /// The element's name.
+    /// The element's tag.
     pub element: String,
-    /// What is known of such elements.
+    /// The resource type.
     pub kind: &'static Kind,
     /// The value of its primary attribute.
     pub name: String,
-    /// As they are given, in the order of its kind.
+    /// The configured attributes, in the order in which the type lists them.
     pub attributes: Vec<(String, String)>,
-    /// `action`s.
+    /// The `action` elements.
     pub ops: Vec<Op>,
-    /// It is written where it is used, and not in `resources`.
+    /// Whether the resource is defined where it is used instead of in `resources`.
     pub inline: bool,
-    /// How often it is used.
+    /// The number of times that the definition is used.
     pub uses: usize,
 }
 
-/// What is placed as one: a `service` or `vm`, a `group`, a `primitive` by itself, a `clone` of one of these two.
+/// The unit of placement: a `service` or `vm`, a `group`, a standalone `primitive`, or a `clone` of a group or primitive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
-    /// `service:NAME`, `vm:NAME`, or pacemaker's id.
+    /// `service:NAME`, `vm:NAME`, or the Pacemaker ID.
     pub name: String,
-    /// One at least; all need the first.
+    /// The service's resources. There is at least one, and all others depend on the first.
     pub resources: Range<usize>,
-    /// How they start, and are promoted.
+    /// The order in which the resources are started and promoted.
     pub start: Sequence,
-    /// How they are demoted, and stop.
+    /// The order in which the resources are demoted and stopped.
     pub stop: Sequence,
-    /// The highest chooses its node first.
+    /// The service with the highest priority is placed first.
     pub priority: Score,
-    /// Where it runs several times.
+    /// The clone settings, if the service is a clone.
     pub clone: Option<Instances>,
-    /// Where it is rgmanager's.
+    /// The rgmanager settings, if the service is an rgmanager tree.
     pub tree: Option<Tree>,
 }
 
-/// Resources in time.
+/// The order in which resources are acted on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Sequence {
     /// A resource.
     One(usize),
-    /// Each waits for the one before.
+    /// Sequentially: each item waits for the previous one.
     InTurn(Vec<Sequence>),
-    /// None waits for another one.
+    /// Concurrently: no item waits for another.
     AtOnce(Vec<Sequence>),
 }
 
 impl Sequence {
-    /// For who does one thing at a time.
+    /// Flattens the sequence, for callers that handle one resource at a time.
     pub fn flat(&self) -> Vec<usize> {
         match self {
             Sequence::One(resource) => vec![*resource],
@@ -186,87 +186,88 @@ pub struct Instances {
     pub max: usize,
     /// `clone-node-max`.
     pub node_max: usize,
-    /// `globally-unique`: instances have numbers, and each number runs once.
+    /// `globally-unique`: instances are numbered, and each number runs only once.
     pub unique: bool,
-    /// An order after another clone holds node by node.
+    /// Whether an order after another clone applies to each node separately.
     pub interleave: bool,
-    /// One instance starts or stops at a time.
+    /// Whether instances start and stop one at a time.
     pub ordered: bool,
-    /// `promoted-max` of a promotable clone; one a node at most.
+    /// `promoted-max`, if the clone is promotable. At most one instance per node is promoted.
     pub promoted_max: Option<usize>,
 }
 
 /// Attributes of `service`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tree {
-    /// Its failover domain.
+    /// The index of the service's failover domain.
     pub domain: Option<usize>,
-    /// It runs without being enabled.
+    /// Whether the service starts without being enabled explicitly.
     pub autostart: bool,
-    /// It shares its node with nothing but clones.
+    /// Whether the service may share its node only with clones.
     pub exclusive: bool,
-    /// What follows a failure.
+    /// The recovery policy after a failure.
     pub recovery: Recovery,
-    /// How often it is restarted in its place.
+    /// The limits on restarts on the same node.
     pub restarts: Restarts,
 }
 
 /// `service/@recovery`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recovery {
-    /// In its place, and elsewhere once [`Restarts`] are used up.
+    /// Restart on the same node, and relocate once [`Restarts`] are used up.
     Restart,
-    /// In its place, and not at all once they are used up.
+    /// Restart on the same node, and disable once the restarts are used up.
     RestartDisable,
-    /// Elsewhere.
+    /// Restart on another node.
     Relocate,
-    /// Not at all.
+    /// Do not restart.
     Disable,
 }
 
 /// `max_restarts` and `restart_expire_time`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Restarts {
-    /// Without it, any number.
+    /// The maximum number of restarts. `None` means unlimited.
     pub max: Option<usize>,
-    /// For how long a restart counts; without it, for ever.
+    /// How long a restart counts towards the limit. `None` means forever.
     pub expire_ms: Option<u64>,
 }
 
-/// `__independent_subtree`: a failure in it restarts nothing else.
+/// `__independent_subtree`: a failure within the subtree restarts only the subtree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subtree {
-    /// Once its restarts are used up, the service has failed. Otherwise it goes on without the subtree.
+    /// Whether the service fails once the subtree's restarts are used up. Otherwise the service continues without the subtree.
     pub critical: bool,
     /// `__max_restarts` and `__restart_expire_time`.
     pub restarts: Restarts,
 }
 
-/// What one agent starts and stops.
+/// A resource that one agent starts and stops.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Resource {
-    /// No other one has it: pacemaker's id, or the way through a tree (`service:web/fs:data`).
+    /// The unique name: the Pacemaker ID, or the path through a tree (`service:web/fs:data`).
     pub name: String,
-    /// What it is part of.
+    /// The index of the resource's service.
     pub service: usize,
-    /// `ocf:heartbeat:IPaddr2`, `systemd:nginx`; for rgmanager's, the element's name.
+    /// The agent, such as `ocf:heartbeat:IPaddr2` or `systemd:nginx`. For an rgmanager resource, the element's tag.
     pub agent: String,
-    /// What the agent is given, inherited values among it.
+    /// The agent's parameters, including inherited values.
     pub parameters: Vec<(String, String)>,
-    /// It runs only beside this one, and is restarted with it: its parent in a tree, the member before it in a group.
+    /// The resource that this one depends on: its parent in a tree, or the previous member of its group. This resource runs only
+    /// on the same node as that one, and restarts with it.
     pub needs: Option<usize>,
-    /// `op`s or `action`s.
+    /// The `op` or `action` elements.
     pub ops: Vec<Op>,
-    /// With what it has from the elements around it.
+    /// The meta attributes, including those inherited from enclosing elements.
     pub meta: Meta,
-    /// How it is written, where it is rgmanager's.
+    /// The index of the definition, for an rgmanager resource.
     pub definition: Option<usize>,
-    /// Where an independent subtree begins with it.
+    /// Set if this resource is the root of an independent subtree.
     pub subtree: Option<Subtree>,
 }
 
 impl Resource {
-    /// What follows when `operation` fails for an instance in `role`.
+    /// Returns the failure policy for `operation` on an instance in `role`.
     pub fn on_fail(&self, operation: Operation, role: Role) -> OnFail {
         let fits =
             |op: &&Op| op.operation == operation && (operation != Operation::Monitor || op.role == role);
@@ -275,14 +276,14 @@ impl Resource {
     }
 }
 
-/// pacemaker's meta attributes.
+/// Pacemaker's meta attributes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
-    /// `resource-stickiness`: what the node gets on which it runs.
+    /// `resource-stickiness`: the score added to the node on which the resource runs.
     pub stickiness: Score,
-    /// `migration-threshold`: so many failures keep it from a node.
+    /// `migration-threshold`: the number of failures that bans the resource from a node.
     pub threshold: Option<usize>,
-    /// `failure-timeout`: so long after the last failure on a node, all of them are forgotten.
+    /// `failure-timeout`: the time after the last failure on a node at which all failures there expire.
     pub failure_timeout_ms: Option<u64>,
     /// `target-role="Stopped"`.
     pub stopped: bool,
@@ -297,7 +298,7 @@ pub struct Meta {
 pub struct Op {
     /// `@name`.
     pub operation: Operation,
-    /// Of a monitor: which instances it is for.
+    /// For a monitor, the role of the instances that it applies to.
     pub role: Role,
     /// `@interval`.
     pub interval_ms: Option<u64>,
@@ -307,7 +308,7 @@ pub struct Op {
     pub on_fail: Option<OnFail>,
 }
 
-/// What an agent is asked for.
+/// An operation that a resource agent performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[allow(missing_docs)]
@@ -320,7 +321,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// As agents are told.
+    /// Returns the action name that is passed to agents.
     pub fn word(self) -> &'static str {
         match self {
             Operation::Start => "start",
@@ -335,23 +336,23 @@ impl Operation {
 /// `on-fail`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnFail {
-    /// As if it had not failed.
+    /// Ignore the failure.
     Ignore,
-    /// It is left as it is.
+    /// Leave the resource as it is.
     Block,
-    /// It is demoted, and may be promoted again.
+    /// Demote the resource. It may be promoted again.
     Demote,
-    /// It is stopped, and started where it may.
+    /// Stop the resource, then start it on any permitted node.
     Restart,
-    /// It is stopped, and started nowhere.
+    /// Stop the resource, and keep it stopped.
     Stop,
-    /// Everything leaves its node.
+    /// Move all resources off the node.
     Standby,
-    /// Its node is fenced.
+    /// Fence the node.
     Fence,
 }
 
-/// How far an instance has come. One that is promoted is started, too.
+/// The role of an instance. A promoted instance is also started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[allow(missing_docs)]
@@ -363,9 +364,9 @@ pub enum Role {
 /// `location`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Location {
-    /// Where it is written.
+    /// The line number in cluster.conf.
     pub line: u32,
-    /// The first one of `@rsc`.
+    /// The first resource of `@rsc`.
     pub resource: usize,
     /// `@role`.
     pub role: Role,
@@ -373,20 +374,21 @@ pub struct Location {
     pub host: usize,
     /// `@score`.
     pub score: Score,
-    /// `@expires`: from then on it does not count, seconds since 1970.
+    /// `@expires`: the time, in seconds since 1970, from which the constraint no longer applies.
     pub expires_unix: Option<u64>,
 }
 
-/// `colocation`: `with` chooses first, and has an ear for what `resource` wants.
+/// `colocation`: `with` is placed first, taking the preferences of `resource` into account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Colocation {
-    /// Where it is written.
+    /// The line number in cluster.conf.
     pub line: u32,
-    /// The first one of `@rsc`.
+    /// The first resource of `@rsc`.
     pub resource: usize,
     /// `@rsc-role`.
     pub role: Role,
-    /// The first one of `@with-rsc`; where the score is `INFINITY`, the one that shows that all of it runs.
+    /// The first resource of `@with-rsc`. If the score is `INFINITY`, this is instead the resource that must run for `@with-rsc`
+    /// to count as running.
     pub with: usize,
     /// `@with-rsc-role`.
     pub with_role: Role,
@@ -397,31 +399,31 @@ pub struct Colocation {
 /// `order`, or `service/@depend`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Order {
-    /// Where it is written.
+    /// The line number in cluster.conf.
     pub line: u32,
     /// `@first`.
     pub first: Range<usize>,
-    /// The one of them that shows that all of it runs.
+    /// The resource that must run for `first` to count as running.
     pub needed: usize,
-    /// What `@first-action` leads to.
+    /// The role that results from `@first-action`.
     pub first_role: Role,
     /// `@then`.
     pub then: Range<usize>,
-    /// What `@then-action` leads to.
+    /// The role that results from `@then-action`.
     pub then_role: Role,
     /// `@kind`.
     pub kind: OrderKind,
-    /// On the way down it holds in reverse.
+    /// Whether the order applies in reverse when stopping or demoting.
     pub symmetrical: bool,
 }
 
 /// `order/@kind`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrderKind {
-    /// The second does not start without the first; where the order is symmetrical, it stops and restarts with it.
+    /// `then` does not start without `first`. If the order is symmetrical, `then` also stops and restarts with `first`.
     Mandatory,
-    /// It holds where both have something to do.
+    /// The order applies only if both resources have pending actions.
     Optional,
-    /// The same, and no start of one overlaps a stop of the other.
+    /// Like `Optional`, and a start of one resource never overlaps a stop of the other.
     Serialize,
 }

@@ -1,4 +1,4 @@
-//! pacemaker's `op`s, and `op-defaults` for what they do not say.
+//! Parses Pacemaker's `op` elements, and `op-defaults`, which supplies their omitted attributes.
 
 use roxmltree::Node as Xml;
 
@@ -7,7 +7,7 @@ use super::reader::Reader;
 use super::{OnFail, Op, Role, idle};
 use crate::findings::{place, shown, start};
 
-/// Actions of OCF beside those of [`super::Operation`].
+/// OCF actions other than those in [`super::Operation`]. Plinth never calls them.
 const NEVER_CALLED: &[&str] = &[
     "notify",
     "reload",
@@ -51,7 +51,7 @@ pub(super) fn defaults(reader: &mut Reader, node: Xml) {
     }
 }
 
-/// Gives the `ops` of a primitive the defaults. They bring no monitor about.
+/// Applies `op-defaults` to a primitive's `ops`. The defaults never add a monitor.
 pub(super) fn complete(reader: &Reader, ops: &mut Vec<Op>) {
     let Some(defaults) = reader.op_defaults else { return };
     for operation in [Start, Stop, Promote, Demote] {
@@ -66,7 +66,7 @@ pub(super) fn complete(reader: &Reader, ops: &mut Vec<Op>) {
         }
     }
     for op in ops {
-        // What did not stop may still run.
+        // A resource that failed to stop may still be running.
         let fits = |answer: &OnFail| op.operation != Stop || matches!(answer, OnFail::Fence | OnFail::Block);
         op.on_fail = op.on_fail.or(defaults.on_fail.filter(fits));
         op.timeout_ms = op.timeout_ms.or(defaults.timeout_ms);

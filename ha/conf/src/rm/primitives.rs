@@ -1,4 +1,4 @@
-//! pacemaker's resources: `primitive`, `group`, `clone` and `master`, with meta attributes as their attributes.
+//! Parses Pacemaker-style resources: `primitive`, `group`, `clone` and `master`. Meta attributes are written as XML attributes.
 
 use roxmltree::Node as Xml;
 
@@ -9,7 +9,7 @@ use super::{
 };
 use crate::findings::{place, start};
 
-/// Meta attributes that `rm` may have for all resources.
+/// Meta attributes for which `rm` can set a default.
 pub(super) const DEFAULTS: &[&str] = &["resource-stickiness", "migration-threshold", "failure-timeout"];
 const META: &[&str] = &["id", "description", "priority", "target-role", "is-managed", "maintenance"];
 pub(crate) const CLONE: &[&str] =
@@ -17,12 +17,13 @@ pub(crate) const CLONE: &[&str] =
 pub(crate) const PROMOTABLE: &[&str] =
     &["promoted-max", "promoted-node-max", "master-max", "master-node-max"];
 
-/// Reads an element of `rm` as a service. `defaults`: the meta attributes of `rm`, and whether stickiness is among them.
+/// Parses a child of `rm` as a service. `defaults` holds the meta attributes of `rm`, and `has_stickiness` says whether `rm` sets
+/// a stickiness.
 pub(super) fn service(reader: &mut Reader, node: Xml, defaults: Meta, has_stickiness: bool) {
     let first = reader.rm.resources.len();
     let is_clone = matches!(tag(node), "clone" | "master");
     let clone = is_clone.then(|| instances(reader, node));
-    // Instances stay where they are unless the file says otherwise.
+    // Clone instances stay on their nodes unless the file says otherwise.
     let stickiness = if is_clone && !has_stickiness { Score::new(1) } else { defaults.stickiness };
     element(reader, node, Meta { stickiness, ..defaults }, first);
     let resources = first..reader.rm.resources.len();
@@ -50,7 +51,7 @@ pub(super) fn service(reader: &mut Reader, node: Xml, defaults: Meta, has_sticki
     reader.rm.services.push(service);
 }
 
-/// Adds the resources of `node` to the service that begins with the resource `first`.
+/// Adds the resources in `node` to the service whose first resource is `first`.
 fn element(reader: &mut Reader, node: Xml, around: Meta, first: usize) {
     let (own, inner): (&[&[&str]], &[&str]) = match tag(node) {
         "primitive" => (&[&["agent"]], &["params", "op"]),
@@ -85,7 +86,8 @@ fn id<'a>(reader: &mut Reader, node: Xml<'a, '_>) -> Option<&'a str> {
     Some(id)
 }
 
-/// What `node` says, and else what holds `around` it. What is stopped or unmanaged there is so in all of its parts.
+/// Parses the meta attributes of `node`, inheriting omitted ones from `around`. If an enclosing element is stopped or unmanaged,
+/// so are all its children.
 pub(super) fn meta(reader: &mut Reader, node: Xml, around: Meta) -> Meta {
     let roles = ["Stopped", "Unpromoted", "Slave", "Started", "Promoted", "Master"];
     let role = reader.word(node, "target-role", &roles).map(|which| roles[which]);
@@ -94,7 +96,7 @@ pub(super) fn meta(reader: &mut Reader, node: Xml, around: Meta) -> Meta {
         match Score::parse(value) {
             _ if count.is_some() => {}
             Some(Score::ALWAYS | Score::ZERO) => {}
-            // Guides write 5000 for "never".
+            // Published guides use 5000 to mean "never".
             Some(score) if score > Score::ZERO => {
                 let said = format!(
                     "migration-threshold counts as INFINITY: at most {COUNT_MAX} failures are counted"
@@ -154,7 +156,7 @@ fn primitive(reader: &mut Reader, node: Xml, children: &[Xml], meta: Meta, first
 
 fn agent<'a>(reader: &mut Reader, node: Xml<'a, '_>) -> Option<&'a str> {
     let agent = reader.name(node, "agent")?;
-    // Its parts become names of files.
+    // The parts of the agent's name become file names.
     let is_plain = |part: &&str| {
         !part.is_empty()
             && !part.starts_with(['.', '-'])

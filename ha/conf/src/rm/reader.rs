@@ -1,4 +1,5 @@
-//! What the readers of both vocabularies share: the model so far, its limits, and the values that only `rm` has.
+//! Parser state shared by the rgmanager and Pacemaker syntaxes: the model so far, its limits, and the value types that are
+//! specific to `rm`.
 
 use std::ops::Range;
 
@@ -8,9 +9,9 @@ use super::{RESOURCES_MAX, Rm, SERVICE_RESOURCES_MAX, Score};
 use crate::findings::{Findings, place, shown, start};
 use crate::xml::elements;
 
-/// Bytes of all that one agent is given: each `ref` has a copy.
+/// The maximum total size of one agent's parameters. It is limited because each `ref` holds a copy.
 const PARAMETERS_BYTES_MAX: usize = 8192;
-/// Bytes of a name.
+/// The maximum length of a name in bytes.
 pub(super) const NAME_BYTES_MAX: usize = 128;
 
 pub(super) struct Reader {
@@ -18,7 +19,7 @@ pub(super) struct Reader {
     pub rm: Rm,
     /// `op-defaults`.
     pub op_defaults: Option<super::ops::Defaults>,
-    /// Where lines begin.
+    /// The byte offset at which each line starts.
     lines: Vec<usize>,
 }
 
@@ -32,12 +33,12 @@ impl Reader {
         self.lines.partition_point(|&begin| begin <= at) as u32
     }
 
-    /// Where a line begins that [`Reader::line`] gave.
+    /// Returns the offset at which a line starts, given its number from [`Reader::line`].
     pub fn begin(&self, line: u32) -> usize {
         self.lines[line as usize - 1]
     }
 
-    /// Whether a list of `have` may take `node` as one more.
+    /// Checks that a list of `have` items can take `node` without exceeding `most`.
     pub fn has_room(&mut self, node: Xml, have: usize, most: usize, what: &str) -> bool {
         if have >= most {
             self.found.problem(start(node), format!("more than {most} {what}"));
@@ -45,19 +46,19 @@ impl Reader {
         have < most
     }
 
-    /// The same for a resource of the service that begins with the resource `first`.
+    /// Checks the limits for adding a resource to the service whose first resource is `first`.
     pub fn has_room_for_resource(&mut self, node: Xml, first: usize) -> bool {
         let have = self.rm.resources.len();
         self.has_room(node, have, RESOURCES_MAX, "resources")
             && self.has_room(node, have - first, SERVICE_RESOURCES_MAX, "resources in one service")
     }
 
-    /// Attributes other than the `known` are problems.
+    /// Reports attributes that are not in `known` as errors.
     pub fn only(&mut self, node: Xml, known: &[&[&str]]) {
         self.only_or(node, known, &[]);
     }
 
-    /// The same, with `others` that are accepted and not recommended.
+    /// Like `only`, but also accepts the attributes in `others`, which are not recommended.
     pub fn only_or(&mut self, node: Xml, known: &[&[&str]], others: &[&str]) {
         let all = || known.iter().flat_map(|names| names.iter().copied());
         let accepted = || all().chain(others.iter().copied());
@@ -68,7 +69,7 @@ impl Reader {
         }
     }
 
-    /// The elements in `node`; those that are not `known` are problems.
+    /// Returns the child elements that are in `known`, and reports the others as errors.
     pub fn children<'a, 'i>(&mut self, node: Xml<'a, 'i>, known: &[&str]) -> Vec<Xml<'a, 'i>> {
         self.children_except(node, known, |_| false)
     }
@@ -91,7 +92,7 @@ impl Reader {
         good
     }
 
-    /// An attribute that has to be there and names something.
+    /// Reads a required attribute that holds a name.
     pub fn name<'a>(&mut self, node: Xml<'a, '_>, attribute: &str) -> Option<&'a str> {
         let name = self.found.required(node, attribute)?;
         if name.len() > NAME_BYTES_MAX {
@@ -102,14 +103,14 @@ impl Reader {
         Some(name)
     }
 
-    /// Gives `resources` their name.
+    /// Registers `name` for `resources`.
     pub fn declare(&mut self, at: usize, name: &str, resources: Range<usize>) {
         if self.rm.names.insert(name.to_owned(), resources).is_some() {
             self.found.problem(at, format!("a second {}: each name is used once", shown(name)));
         }
     }
 
-    /// The attributes of `node` as they go to an agent.
+    /// Returns the attributes of `node` as agent parameters.
     pub fn parameters(&mut self, node: Xml) -> Vec<(String, String)> {
         let bytes: usize = node.attributes().map(|a| a.name().len() + a.value().len()).sum();
         if bytes > PARAMETERS_BYTES_MAX {
@@ -124,12 +125,12 @@ impl Reader {
         node.attributes().map(|a| (a.name().to_owned(), a.value().to_owned())).collect()
     }
 
-    /// As [`Findings::hint`], for a warning: there may be many more of those than are told.
+    /// Like [`Findings::hint`], but for warnings, of which there may be many more than are reported.
     pub fn near<'a>(&self, name: &str, known: impl Iterator<Item = &'a str>) -> String {
         if self.found.has_room_for_warning() { self.found.hint(name, known) } else { String::new() }
     }
 
-    /// Which of `words` an attribute is, where it is there.
+    /// Reads an optional attribute, and returns the index of its value in `words`.
     pub fn word(&mut self, node: Xml, name: &str, words: &[&str]) -> Option<usize> {
         let value = node.attribute(name)?;
         let which = words.iter().position(|word| word.eq_ignore_ascii_case(value.trim()));
@@ -139,7 +140,7 @@ impl Reader {
         which
     }
 
-    /// What an attribute means by `table`, where it is there.
+    /// Reads an optional attribute, and maps its value through `table`.
     pub fn choice<T: Copy, const N: usize>(
         &mut self,
         node: Xml,
@@ -157,7 +158,7 @@ impl Reader {
         score
     }
 
-    /// A time in milliseconds, where it is there; it may be 0.
+    /// Reads an optional duration in milliseconds. Zero is allowed.
     pub fn duration(&mut self, node: Xml, name: &str) -> Option<u64> {
         let ms = duration_ms(node.attribute(name)?.trim());
         if ms.is_none() {
@@ -170,7 +171,7 @@ impl Reader {
         ms
     }
 
-    /// The node that an attribute names.
+    /// Resolves an attribute that names a node.
     pub fn host(&mut self, node: Xml, attribute: &str) -> Option<usize> {
         let name = self.found.required(node, attribute)?;
         let host = self.rm.host(name);
@@ -187,7 +188,7 @@ impl Reader {
         self.found.problem(place(node, name), format!("{name} is {value}; {right} is right"));
     }
 
-    /// Says that an attribute has no effect, where it is there.
+    /// Notes that an attribute has no effect, if it is present.
     pub fn unused(&mut self, node: Xml, name: &str, why: &str) {
         if node.has_attribute(name) {
             self.found.note(place(node, name), format!("{name} has no effect: {why}"));
@@ -199,7 +200,7 @@ pub(super) fn tag<'a>(node: Xml<'a, '_>) -> &'a str {
     node.tag_name().name()
 }
 
-/// `a, b or c`
+/// Formats a list such as `a, b or c`.
 fn list<'a>(words: impl Iterator<Item = &'a str>, joint: &str) -> String {
     match words.collect::<Vec<_>>().as_slice() {
         [] => "none".to_owned(),
@@ -208,7 +209,7 @@ fn list<'a>(words: impl Iterator<Item = &'a str>, joint: &str) -> String {
     }
 }
 
-/// A time of `rm`: seconds, or numbers with units.
+/// Parses a duration in `rm` into milliseconds. The value is in seconds, or is a sequence of numbers with units.
 pub fn duration_ms(mut rest: &str) -> Option<u64> {
     let mut sum: u64 = 0;
     loop {

@@ -1,11 +1,11 @@
-//! How much something is wanted, with pacemaker's arithmetic.
+//! Placement scores, with Pacemaker's arithmetic.
 
 use std::fmt;
 use std::ops::Add;
 
 use serde::{Deserialize, Serialize};
 
-/// From [`Score::NEVER`] to [`Score::ALWAYS`].
+/// A preference between [`Score::NEVER`] and [`Score::ALWAYS`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "i32")]
 pub struct Score(i32);
@@ -19,18 +19,18 @@ impl From<i32> for Score {
 impl Score {
     /// `INFINITY`.
     pub const ALWAYS: Score = Score(1_000_000);
-    /// `-INFINITY`: nothing that is added changes it.
+    /// `-INFINITY`, which no addition can change.
     pub const NEVER: Score = Score(-1_000_000);
-    /// No opinion. Less than this keeps a service from a node.
+    /// No preference. A score below this keeps a service off a node.
     pub const ZERO: Score = Score(0);
 
-    /// What lies beyond an infinity is that infinity.
+    /// Creates a score, clamped to the range from `-INFINITY` to `INFINITY`.
     #[inline]
     pub fn new(points: i64) -> Score {
         Score(points.clamp(Score::NEVER.0.into(), Score::ALWAYS.0.into()) as i32)
     }
 
-    /// A whole number, `INFINITY` or `inf`, with or without a sign.
+    /// Parses an integer, `INFINITY` or `inf`, with an optional sign.
     pub fn parse(word: &str) -> Option<Score> {
         match word.trim().to_ascii_lowercase().as_str() {
             "infinity" | "+infinity" | "inf" | "+inf" => Some(Score::ALWAYS),
@@ -39,13 +39,13 @@ impl Score {
         }
     }
 
-    /// Whether it is a rule, and not a preference.
+    /// Whether the score is a mandatory rule rather than a preference.
     #[inline]
     pub fn is_infinite(self) -> bool {
         self == Score::ALWAYS || self == Score::NEVER
     }
 
-    /// The share of it that `weight` is of `INFINITY`. An opinion is never rounded away.
+    /// Scales the score by `weight` / `INFINITY`. A nonzero result is never rounded to zero.
     #[inline]
     pub fn weighted(self, weight: Score) -> Score {
         let (product, whole) = (i64::from(self.0) * i64::from(weight.0), i64::from(Score::ALWAYS.0));

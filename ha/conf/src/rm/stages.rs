@@ -1,13 +1,13 @@
-//! Which neighbours in a service need not wait for each other.
+//! Decides which adjacent resources in a service can start and stop concurrently.
 //!
-//! Files say "one after the other" of everything. That is kept wherever it can matter; addresses, exports, LUNs, and file systems that
-//! do not lie in each other go at once.
+//! The configuration puts all resources in sequence, and that order is kept whenever it can matter. Addresses, exports, LUNs and
+//! file systems that are not nested in each other are handled concurrently.
 
 use std::path::Path;
 
 use super::{Resource, Sequence};
 
-/// A resource with all that is in it.
+/// A resource and its descendants.
 pub(super) struct Branch {
     pub resource: usize,
     pub sequence: Sequence,
@@ -23,7 +23,7 @@ const APART: &[&str] = &[
 ];
 const MOUNTS: &[&str] = &["fs", "clusterfs", "netfs", "ocf:heartbeat:Filesystem", "ocf:plinth:Filesystem"];
 
-/// `branches` in their order, those at once that can.
+/// Groups `branches`, in order, into stages whose members can run concurrently.
 pub(super) fn staged(resources: &[Resource], branches: Vec<Branch>) -> Vec<Sequence> {
     let mut stages: Vec<Vec<Branch>> = Vec::new();
     for branch in branches {
@@ -41,7 +41,7 @@ pub(super) fn staged(resources: &[Resource], branches: Vec<Branch>) -> Vec<Seque
 }
 
 fn are_apart(resources: &[Resource], a: &Branch, b: &Branch) -> bool {
-    // What is in one branch may count on anything that is in an earlier one.
+    // A nested resource may depend on anything in an earlier branch.
     if !matches!((&a.sequence, &b.sequence), (Sequence::One(_), Sequence::One(_))) {
         return false;
     }
@@ -51,7 +51,7 @@ fn are_apart(resources: &[Resource], a: &Branch, b: &Branch) -> bool {
         && (APART.contains(&agent) || MOUNTS.contains(&agent) && is_outside(a, b) && is_outside(b, a))
 }
 
-/// Whether no path of `inner`, be it its mount point or its device, lies in the mount `outer`.
+/// Whether no path of `inner`, such as its mount point or device, is below the mount point of `outer`.
 fn is_outside(inner: &Resource, outer: &Resource) -> bool {
     let mountpoint = outer.parameters.iter().find(|(name, _)| name == "mountpoint" || name == "directory");
     mountpoint

@@ -1,4 +1,4 @@
-//! rgmanager's services: trees of resources, and the order in which these start and stop.
+//! Parses rgmanager's services, which are trees of resources, and computes their start and stop order.
 
 use std::cmp::Reverse;
 
@@ -14,7 +14,7 @@ use super::{
 use crate::findings::{place, shown, start};
 use crate::xml::elements;
 
-/// Attributes of a place in a tree.
+/// Attributes that describe a resource's position in a tree.
 const OF_A_PLACE: &[&str] = &[
     "__independent_subtree",
     "__max_restarts",
@@ -24,14 +24,14 @@ const OF_A_PLACE: &[&str] = &[
     "__failure_expire_time",
 ];
 
-/// A resource with all that is in it: how that starts, and how it stops.
+/// A resource, with the start and stop sequences of its subtree.
 struct Grown {
     resource: usize,
     start: Sequence,
     stop: Sequence,
 }
 
-/// Reads a `service` or `vm`; the element that has its attributes.
+/// Parses a `service` or `vm`, and returns the element that holds its attributes.
 pub(super) fn service<'a, 'i>(
     reader: &mut Reader,
     catalog: &mut Catalog<'a, 'i>,
@@ -41,7 +41,7 @@ pub(super) fn service<'a, 'i>(
     let Grown { start: up, stop: down, .. } = grow(reader, catalog, node, &mut Vec::new())?;
     let written = catalog.nodes[reader.rm.resources[first].definition?];
     let (name, resources) = (reader.rm.resources[first].name.clone(), first..reader.rm.resources.len());
-    // A service that runs is not moved for the sake of an even load.
+    // Do not move a running service just to balance the load.
     reader.rm.resources[first].meta.stickiness = Score::new(1);
     reader.rm.names.insert(name.clone(), resources.clone());
     let tree = Some(policies(reader, written));
@@ -94,7 +94,7 @@ fn restarts(reader: &mut Reader, node: Xml, max: &str, expire: &str) -> Restarts
     }
 }
 
-/// Adds `node` below the resources `above`, of which the first is the service.
+/// Adds `node` below the ancestors in `above`, the first of which is the service.
 fn grow<'a, 'i>(
     reader: &mut Reader,
     catalog: &mut Catalog<'a, 'i>,
@@ -136,7 +136,7 @@ fn grow<'a, 'i>(
     Some(Grown { resource, start: Sequence::InTurn(up), stop: Sequence::InTurn(down) })
 }
 
-/// The definition that `node` is, or names.
+/// Returns the definition that `node` contains inline or refers to.
 fn resolve<'a, 'i>(reader: &mut Reader, catalog: &mut Catalog<'a, 'i>, node: Xml<'a, 'i>) -> Option<usize> {
     let Some(name) = node.attribute("ref") else { return define(reader, catalog, node, true) };
     let element = tag(node);
@@ -192,7 +192,7 @@ fn add(reader: &mut Reader, node: Xml, definition: usize, above: &[usize]) -> Op
     Some(())
 }
 
-/// What is given, and what is inherited from the resources `above`.
+/// Returns the configured parameters and those inherited from the ancestors in `above`.
 fn parameters(written: &Definition, resources: &[Resource], above: &[usize]) -> Vec<(String, String)> {
     let mut all = written.attributes.clone();
     for (name, source) in written.kind.inherited {
