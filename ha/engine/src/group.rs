@@ -1,4 +1,4 @@
-//! A member of a group ([`ha_node::group`]), for threads that may wait.
+//! The blocking interface to membership in a group ([`ha_node::group`]).
 //!
 //! ```no_run
 //! # use std::time::Duration;
@@ -39,10 +39,11 @@ use ha_node::group::{JoinError, News, SendError};
 use super::driver::Inbox;
 use super::{Engine, Gone};
 
-/// News that wait for their reader, and their bytes. Who is slower than that is no member any more: the others do not wait for it.
+/// The limits on the number and total size of unread events. A reader that falls further behind loses its membership, because the
+/// others do not wait for it.
 const NEWS_MAX: usize = 16 * 1024;
 const NEWS_BYTES_MAX: usize = 32 << 20;
-/// Between two attempts where too much is under way.
+/// The retry delay when too many messages are in flight.
 const MOMENT: Duration = Duration::from_millis(1);
 
 #[derive(Default)]
@@ -52,12 +53,12 @@ struct Post {
     ended: bool,
 }
 
-/// Where the cluster's thread puts what a group hears.
+/// The queue in which the cluster thread puts a group's events.
 #[derive(Default)]
 pub(super) struct Mail {
     post: Mutex<Post>,
     more: Condvar,
-    /// The node may act until then, nanoseconds; 0: not at all.
+    /// The expiry of the node's lease in nanoseconds, or 0 if it has none.
     until: AtomicU64,
 }
 
@@ -70,7 +71,7 @@ impl Mail {
         self.post.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for nobody. False where its reader is too slow, or had the last news before.
+    /// Queues an event without waiting for the reader. Returns false if the reader is too slow or the group has already ended.
     fn put(&self, news: News) -> bool {
         let mut post = self.post();
         if post.ended {
@@ -102,23 +103,23 @@ impl Mail {
 struct Member {
     mail: Arc<Mail>,
     active: bool,
-    /// It was active once, and not evicted since.
+    /// Whether the member has been active and has not been evicted since.
     holds: bool,
 }
 
-/// The groups of a node, on its thread.
+/// The node's group memberships, owned by the cluster thread.
 #[derive(Default)]
 pub(super) struct Mails(BTreeMap<String, Member>);
 
 impl Mails {
-    /// A group heard something.
+    /// Delivers an event to a group's queue.
     pub fn put(&mut self, group: &str, news: News) {
         let Some(Member { mail, active, holds }) = self.0.get_mut(group) else { return };
         match news {
             News::Active { .. } => (*active, *holds) = (true, true),
             News::Suspended => *active = false,
             News::Evicted { .. } => (*active, *holds) = (false, false),
-            // Nobody tells it any more when it may act: it gives up in order what it holds.
+            // No further `Active` events will arrive, so keep the lease running while the member releases what it holds.
             News::Ended { .. } => *active = *holds,
             _ => {}
         }
@@ -128,7 +129,7 @@ impl Mails {
         }
     }
 
-    /// After each turn of the node.
+    /// Publishes the node's lease to the active members. Called after each loop iteration.
     pub fn renew(&self, until: Option<Mono>) {
         for Member { mail, .. } in self.0.values().filter(|member| member.active) {
             mail.until.store(until.map_or(0, Mono::as_nanos), Ordering::Release);
@@ -137,7 +138,7 @@ impl Mails {
 }
 
 impl Drop for Mails {
-    /// The cluster's thread is over, however that came: whoever waits for news hears it.
+    /// Notifies all readers that the cluster thread has ended, whatever the reason.
     fn drop(&mut self) {
         for Member { mail, .. } in self.0.values() {
             mail.put(News::Ended { why: "the cluster's thread has ended".into() });
@@ -146,7 +147,7 @@ impl Drop for Mails {
     }
 }
 
-/// See the module. Dropping it says that nothing of its user acts any more.
+/// This node's membership in a group. Dropping it declares that its user has stopped all activity.
 pub struct Group {
     name: String,
     mail: Arc<Mail>,
@@ -154,11 +155,11 @@ pub struct Group {
 }
 
 impl Engine {
-    /// Makes this node a member of a group. The outer error is the node's, the inner one why it does not become one.
+    /// Joins a group. The outer error means that the node is unavailable, and the inner one that the join was refused.
     pub fn join(&self, group: &str, limit: Duration) -> Result<Result<Group, JoinError>, Gone> {
         self.start.look()?;
         let (name, mail) = (group.to_owned(), Arc::new(Mail::default()));
-        // Made here, so that the node leaves the group again where nobody waits for the answer any more.
+        // Create the handle now, so that dropping it leaves the group again if the request times out.
         let member = Group { name: name.clone(), mail: Arc::clone(&mail), inbox: Arc::clone(&self.inbox) };
         let (tell, told) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, cx| {
@@ -166,7 +167,7 @@ impl Engine {
             if result.is_ok() {
                 driver.groups.0.insert(name, Member { mail, ..Member::default() });
             }
-            // Who asked may have given up.
+            // The caller may have timed out.
             let _ = tell.send(result);
         }));
         match told.recv_timeout(limit) {
@@ -177,37 +178,38 @@ impl Engine {
 }
 
 impl Group {
-    /// The next thing that the group hears. None: nothing came in that time, or nothing will come any more.
+    /// Waits for the group's next event. Returns `None` on timeout, or if the group has ended.
     pub fn next(&self, patience: Duration) -> Option<News> {
         self.mail.next(patience)
     }
 
-    /// Whether this node may act at this moment. It costs a look at the clock; the answer holds also where the daemon hung.
+    /// Whether this node holds a valid lease right now. The check costs one clock read, and is correct even if the daemon was
+    /// stalled.
     pub fn may_act(&self) -> bool {
         reactor::clock::now().as_nanos() < self.mail.until.load(Ordering::Acquire)
     }
 
-    /// Until when it may. Zero: not now.
+    /// Returns the expiry of the lease, or zero if there is none.
     pub fn acts_until(&self) -> Mono {
         Mono::from_nanos(self.mail.until.load(Ordering::Acquire))
     }
 
-    /// Sends to all members, this one included. Waits for room, but not for the delivery.
+    /// Sends a message to all members, including this one. Waits for buffer space, but not for delivery.
     pub fn send(&self, message: &[u8], limit: Duration) -> Result<(), SendError> {
         let until = Instant::now() + limit;
         loop {
             let (name, bytes) = (self.name.clone(), message.to_vec());
             let (tell, told) = sync_channel(1);
             self.inbox.put(Box::new(move |driver, cx| {
-                // Who asked is there until this is dropped.
+                // A caller that has already timed out needs no reply.
                 let _ = tell.send(driver.node.send(cx, &name, &bytes));
             }));
             let left = until.saturating_duration_since(Instant::now()).max(MOMENT);
             let answer = match told.recv_timeout(left) {
                 Ok(answer) => answer,
-                // The cluster's thread is busy with something else: it may still be sent.
+                // The cluster thread is busy, so the message may still be sent.
                 Err(RecvTimeoutError::Timeout) => Err(SendError::Late),
-                // The node is gone, and the group with it.
+                // The node has stopped, and so has the group.
                 Err(RecvTimeoutError::Disconnected) => Err(SendError::NoMember),
             };
             match answer {
@@ -223,7 +225,7 @@ impl Group {
         self.inbox.put(Box::new(move |driver, cx| driver.node.released(cx, &name)));
     }
 
-    /// Has `hear` called with all that comes, on a thread of its own, until there is no more.
+    /// Starts a thread that calls `hear` for each event until the group ends.
     pub fn listen(self, mut hear: impl FnMut(&Group, News) + Send + 'static) -> io::Result<JoinHandle<()>> {
         let body = move || {
             while let Some(news) = self.next(Duration::MAX) {
@@ -238,7 +240,7 @@ impl Drop for Group {
     fn drop(&mut self) {
         let (name, mail) = (std::mem::take(&mut self.name), Arc::clone(&self.mail));
         self.inbox.put(Box::new(move |driver, cx| {
-            // Where it never became a member, the group of that name is another one's.
+            // If this handle never joined, the membership with this name belongs to another handle.
             if driver.groups.0.get(&name).is_some_and(|own| Arc::ptr_eq(&own.mail, &mail)) {
                 driver.groups.0.remove(&name);
                 driver.node.part(cx, &name);

@@ -1,4 +1,4 @@
-//! Runs the programs by which a node finds out whether it is fit: a thread each.
+//! Runs the quorum disk heuristics, which decide whether a node is eligible for the disk's votes. Each runs on its own thread.
 
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
@@ -9,18 +9,19 @@ use ha_conf::Heuristic;
 use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
 use service::program::wait_while;
 
-/// How often it is looked whether what was killed is gone.
+/// The poll interval while waiting for killed processes to exit.
 const LOOK: Duration = Duration::from_millis(20);
-/// Until what was killed is gone, unless the kernel holds it.
+/// How long killed processes take to exit, unless they are stuck in the kernel.
 const DEATH: Duration = Duration::from_millis(500);
 
-/// They end when this is dropped; a program that runs still is killed by then, or has ended by itself.
+/// Dropping this stops the threads. Each stops once its current program has exited or been killed.
 pub(super) struct Programs(#[allow(dead_code)] Vec<SyncSender<()>>);
 
-/// Starts them. `tell` gets a program's place in the configuration, and how many tries in a row failed; 0 is a success.
+/// Starts the heuristics. `tell` receives a heuristic's index and the number of consecutive attempts that failed, which is 0 on
+/// success.
 pub(super) fn start(all: &[Heuristic], tell: impl Fn(usize, u32) + Clone + Send + 'static) -> Programs {
     let one = |(place, heuristic): (usize, &Heuristic)| {
-        // Nothing is ever sent: its end is the sign.
+        // Nothing is ever sent: closing the channel is the stop signal.
         let (stop, stopped) = sync_channel(0);
         let tell = tell.clone();
         let mut program = Shell { text: heuristic.program.clone(), last: None };
@@ -36,11 +37,12 @@ pub(super) fn start(all: &[Heuristic], tell: impl Fn(usize, u32) + Clone + Send 
     Programs(all.iter().enumerate().map(one).collect())
 }
 
-/// What is tried.
+/// A heuristic's program.
 trait Program {
-    /// Whether it succeeded; none where it did not end by then, and was killed with all that it started.
+    /// Runs the program and returns whether it succeeded. If it is still running at `until`, kills it and its descendants and
+    /// returns `None`.
     fn run(&mut self, until: Instant) -> Option<bool>;
-    /// What was killed is still there: it waits within the kernel, and another one would do the same.
+    /// Whether a killed process still exists. It is then blocked in the kernel, and a new one would block too.
     fn hangs(&mut self) -> bool;
 }
 
@@ -57,7 +59,7 @@ fn poll(
         } else {
             match program.run(began + interval * tko) {
                 Some(success) => u32::from(!success),
-                // As long as so many tries take.
+                // The program took as long as `tko` attempts.
                 None => tko,
             }
         };
@@ -69,10 +71,10 @@ fn poll(
     }
 }
 
-/// A command line.
+/// A shell command line.
 struct Shell {
     text: String,
-    /// What was killed, and may still be there.
+    /// The last process that was killed, which may still exist.
     last: Option<Child>,
 }
 
@@ -84,7 +86,7 @@ impl Shell {
     }
 }
 
-/// The child, and all that it started.
+/// Returns the process group of the child and its descendants.
 fn group(child: &Child) -> Option<Pid> {
     i32::try_from(child.id()).ok().and_then(Pid::from_raw)
 }
@@ -104,7 +106,7 @@ impl Program for Shell {
             Ok(None) => {}
             Err(e) => return failed(e),
         }
-        // It may have ended just now.
+        // The process may have exited just now.
         let _ = group(&child).map(|all| kill_process_group(all, Signal::KILL));
         self.last = Some(child);
         let dead = Instant::now() + DEATH;
@@ -143,7 +145,7 @@ mod tests {
         }
     }
 
-    /// Once begun, the kernel holds it for so many looks.
+    /// A program that, once started, stays stuck in the kernel for `looks` polls.
     struct Stuck {
         begun: bool,
         looks: u32,

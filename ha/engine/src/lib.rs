@@ -1,4 +1,4 @@
-//! A [`Node`] with a machine around it: UDP sockets, a file for what has to outlive a crash, programs that fence.
+//! Runs a [`Node`] on a real host, with UDP sockets, a state file that survives crashes, and fence agents.
 //!
 //! ```text
 //!   others ◀─UDP─▶ ┌ "cluster" thread ┐ ◀─ask── control operations
@@ -7,9 +7,9 @@
 //!                  └──────────────────┘ ──run──▶ a thread for each fence agent
 //! ```
 //!
-//! One thread owns the node and sleeps in poll(2) until a datagram, a question or a deadline comes; nothing on it waits for a
-//! disk, a program or a name service, and it runs before ordinary threads, so that signs of life go out in time. What has to be
-//! there before it begins is waited for by [`start`].
+//! One thread owns the node and sleeps in poll(2) until a datagram, a request or a deadline arrives. To send heartbeats on time,
+//! it has a higher priority than normal threads and never waits for a disk, a program or the resolver. [`start`] waits for the
+//! node's prerequisites.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod agents;
@@ -59,26 +59,26 @@ use ha_node::api::DrillProgress;
 use ha_node::{Change, Check, Cx, Event, Node, Objection, Report, Run};
 use start::Start;
 
-/// How often it is told how far a drill is.
+/// The interval between progress reports during a fence drill.
 const DRILL_LOOK: Duration = Duration::from_millis(200);
-/// Who asks what is wrong does not wait longer than that.
+/// The timeout for querying the node's problems.
 const GLANCE: Duration = Duration::from_secs(1);
 
-/// Hears of everything that happens in the cluster, on the node's thread: it must not wait for anything. After
-/// [`Event::Evicted`] it sees to it that [`Node::gave_up`] is called, here or later by [`Engine::ask`].
+/// Receives every cluster event. It runs on the cluster thread and must not block. After [`Event::Evicted`], it must ensure that
+/// [`Node::gave_up`] is called, either directly or later through [`Engine::ask`].
 pub type Watcher = Box<dyn FnMut(&mut Node, &mut Cx<'_>, &Event) + Send>;
 
-/// A fence agent that is no program: part of the daemon. Runs on a thread of its own and may take as long as [`Run::limit`];
-/// gets the victim's name. None: it knows no such agent, and a program is looked for.
+/// Runs a fence agent that is built into the daemon, given the request and the victim's name. It runs on its own thread and may
+/// take up to [`Run::limit`]. If it returns `None`, the agent is not built in, and an external program is used.
 pub type BuiltIn = Arc<dyn Fn(&Run, &str) -> Option<Result<(), NotFenced>> + Send + Sync>;
 
-/// Why a fence agent did not do what it was to do.
+/// Why a fence agent failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotFenced {
-    /// In words: what is wrong, and what would be right.
+    /// A message that states the problem and the remedy.
     #[error("{0}")]
     Failed(String),
-    /// The device refuses this node itself: it was fenced, and gives up its state.
+    /// The device refuses this node itself. The node has been fenced, and discards its state.
     #[error("{0}")]
     Refused(String),
     /// No connection to the storage server could be established.
@@ -92,15 +92,15 @@ impl From<String> for NotFenced {
     }
 }
 
-/// What a node finds around it in its daemon.
+/// The services that the daemon provides to the cluster node.
 pub struct Surroundings {
-    /// Hears of everything.
+    /// Receives every cluster event.
     pub watcher: Watcher,
-    /// Fence agents of the daemon.
+    /// The daemon's built-in fence agents.
     pub agent: BuiltIn,
-    /// Devices by name, for the quorum disk.
+    /// The device registry, in which the quorum disk is looked up.
     pub registry: Arc<Registry>,
-    /// Which of them a block device of the kernel is, so that the quorum disk does not depend on the attachment.
+    /// Maps a kernel block device to its registry device, so that the quorum disk does not depend on the attachment.
     pub attached_as: AttachedAs,
     /// While it reports a problem, this node does not renew the witness's vote or write to the quorum disk.
     pub node_problem: NodeProblem,
@@ -109,7 +109,7 @@ pub struct Surroundings {
 }
 
 impl Default for Surroundings {
-    /// Nobody listens, all agents are programs, and all devices are those of the machine.
+    /// No watcher, only external fence agents, and only the host's own devices.
     fn default() -> Self {
         Surroundings {
             watcher: Box::new(|_, _, _| {}),
@@ -122,16 +122,16 @@ impl Default for Surroundings {
     }
 }
 
-/// The node is not there yet, or not any more, or does not answer.
+/// The node has not started yet, has stopped, or does not respond.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Gone {
-    /// It waits for something before it can begin.
+    /// The node is waiting for a prerequisite before it can start.
     #[error("this node is not in its cluster yet: {0}")]
     Waits(String),
-    /// It left the cluster.
+    /// The node has left the cluster.
     #[error("this node has left the cluster")]
     Left,
-    /// It did not answer in time.
+    /// The node did not respond in time.
     #[error("the cluster's thread does not answer")]
     Silent,
 }
@@ -145,7 +145,7 @@ impl From<RecvTimeoutError> for Gone {
     }
 }
 
-/// Puts the calling thread before ordinary ones, and keeps in memory what it needs. What is not permitted is said once.
+/// Gives the calling thread real-time priority and locks memory. Each failure is logged only once.
 pub(crate) fn hurry() {
     static MEMORY: Once = Once::new();
     static PRIORITY: Once = Once::new();
@@ -162,7 +162,7 @@ pub(crate) fn hurry() {
     }
 }
 
-/// A node of a cluster that runs, or waits for what it needs to begin.
+/// A cluster node that is running or waiting for its prerequisites.
 pub struct Engine {
     inbox: Arc<Inbox>,
     start: Arc<Start>,
@@ -170,20 +170,21 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Starts the node that the files below `root` describe. Where only something is missing that may come by itself, a name or a
-    /// network, the node begins once that is there ([`Engine::problems`]).
+    /// Starts the node that the files below `root` describe. If a prerequisite such as a host name or the network is only
+    /// temporarily missing, the node starts once it is available (see [`Engine::problems`]).
     pub fn start(root: &Root, around: Surroundings) -> Result<Engine, SetupError> {
         let inbox = Arc::new(Inbox::new().map_err(SetupError::Thread)?);
         let (start, thread) = start::begin(root, &inbox, around)?;
         Ok(Engine { inbox, start, thread: Mutex::new(Some(thread)) })
     }
 
-    /// This node as it names itself to storage before it is in the cluster, as far as that is known.
+    /// Returns the incarnation that this node presents to storage before it has joined the cluster, if that is known yet.
     pub fn life(&self) -> Option<Life> {
         self.start.life()
     }
 
-    /// What keeps this node or others out of the cluster and is not theirs to mend: a sentence each.
+    /// Returns the problems that keep this or other nodes out of the cluster and that the nodes cannot fix themselves, one
+    /// sentence each.
     pub fn problems(&self) -> Vec<String> {
         match self.ask(GLANCE, |_, report, _| report.problems.clone()) {
             Ok(problems) => problems,
@@ -192,7 +193,7 @@ impl Engine {
         }
     }
 
-    /// Runs `f` on the node's thread.
+    /// Runs `f` on the cluster thread.
     pub fn ask<T: Send + 'static>(
         &self,
         limit: Duration,
@@ -202,14 +203,14 @@ impl Engine {
         let (tell, told) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, cx| {
             driver.look_around();
-            // Who asked may have given up.
+            // The caller may have timed out.
             let _ = tell.send(f(&mut driver.node, &driver.report, cx));
         }));
         Ok(told.recv_timeout(limit)?)
     }
 
-    /// Asks all fence devices whether they work, and tells how far it is; the outer error is the node's, the inner one why there
-    /// is no drill.
+    /// Checks that all fence devices work, and reports progress. The outer error means that the node is unavailable, and the
+    /// inner one that the drill could not start.
     pub fn drill(
         &self,
         limit: Duration,
@@ -236,8 +237,8 @@ impl Engine {
         }
     }
 
-    /// Makes all members go by another cluster.conf: the whole text, as `change` makes it from the present one. The outer error
-    /// is the node's, the inner one why nothing changed.
+    /// Switches all members to a new cluster.conf, whose complete text `change` derives from the current one. The outer error
+    /// means that the node is unavailable, and the inner one that the change was rejected.
     pub fn configure(
         &self,
         limit: Duration,
@@ -247,7 +248,7 @@ impl Engine {
         let (tell, told) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, cx| match change(&driver.node) {
             Ok(text) => {
-                // The answer comes out of the node later, never within the call.
+                // The node always emits the result later, never during this call.
                 let ticket = driver.node.propose(cx, text);
                 driver.askers.insert(ticket, tell);
             }
@@ -258,13 +259,13 @@ impl Engine {
         Ok(told.recv_timeout(limit)?)
     }
 
-    /// Whether the node is there, or is about to.
+    /// Whether the node is running or starting.
     pub fn is_running(&self) -> bool {
         !self.inbox.is_closed()
     }
 
-    /// Before it leaves, and while the quorum disk can still be reached: has another node be the master, so that those who stay are never
-    /// without the disk's votes. False where that is not over within `limit`.
+    /// Hands the quorum disk's master role to another node, so that the remaining nodes never lack the disk's votes. Call this
+    /// before leaving, while the disk is still reachable. Returns false if the handover does not finish within `limit`.
     pub fn give_way(&self, limit: Duration) -> bool {
         if self.start.look().is_err() {
             return true;
@@ -274,12 +275,12 @@ impl Engine {
         over.recv_timeout(limit) != Err(RecvTimeoutError::Timeout)
     }
 
-    /// Leaves the cluster, and waits for that. Everything that used it has ended.
+    /// Leaves the cluster and waits until that has finished. All users of the cluster must have stopped.
     pub fn leave(&self, limit: Duration) -> Result<(), Gone> {
         self.go(limit, Node::leave)
     }
 
-    /// The same, for good: the others do not expect its votes any more.
+    /// Leaves the cluster permanently, so that the other nodes no longer expect this node's votes.
     pub fn resign(&self, limit: Duration) -> Result<(), Gone> {
         self.go(limit, Node::resign)
     }
@@ -298,7 +299,7 @@ impl Engine {
             Ok(()) | Err(RecvTimeoutError::Disconnected) => {}
         }
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
-        // It is at its end; a panic of it was logged.
+        // The thread is exiting, and any panic has been logged.
         let _ = thread.map(JoinHandle::join);
         Ok(())
     }

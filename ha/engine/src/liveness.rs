@@ -1,7 +1,8 @@
-//! Whether this node may keep its quorum device.
+//! Decides whether this node may keep its quorum device.
 //!
-//! The witness's vote and the quorum disk's heartbeat are renewed by their own threads. If they did so while the cluster thread is
-//! stuck, this node would serve nobody and still keep the other one from taking over. So they ask here before each renewal.
+//! Separate threads renew the witness's vote and the quorum disk's heartbeat. If they continued while the cluster thread is
+//! stuck, this node would serve nothing and still prevent its peer from taking over. They therefore check here before each
+//! renewal.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -11,12 +12,12 @@ use health::{Probe, Scope, Subject};
 
 /// The cluster thread reports progress at least this often.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// A short token must not turn a busy machine into a stalled one.
+/// The minimum stall timeout, so that a short token does not make a busy host look stalled.
 const STALL_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 /// Reading the daemon's verdict visits every probe, so a healthy one is reused for this long.
 const VERDICT_LIFETIME: Duration = Duration::from_secs(1);
 
-/// Returns the daemon's reason for this node to give up its quorum device, if there is one.
+/// Returns the daemon's reason for this node to release its quorum device, if there is one.
 pub type NodeProblem = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 
 /// A probe for a thread that never recovers from a stall without a restart.
@@ -25,7 +26,7 @@ pub(crate) fn thread_probe(name: &str, scope: Scope, stall_timeout: Duration) ->
     Probe::new(Subject { name: name.into(), scope, stall_timeout, remedy })
 }
 
-/// See the module.
+/// Combines the cluster thread's progress with the daemon's health verdict.
 pub(crate) struct Liveness {
     cluster_thread: Probe,
     node_problem: NodeProblem,
@@ -33,24 +34,24 @@ pub(crate) struct Liveness {
 }
 
 impl Liveness {
-    /// For a node that its peers declare dead after `deadtime` of silence.
+    /// Creates the monitor for a node that its peers declare dead after `deadtime` of silence.
     pub fn new(deadtime: Duration, node_problem: NodeProblem) -> Liveness {
         let timeout = deadtime.max(STALL_TIMEOUT_MIN) + HEARTBEAT_INTERVAL;
         let cluster_thread = thread_probe("the cluster thread", Scope::Node, timeout);
         Liveness { cluster_thread, node_problem, healthy_at: Mutex::default() }
     }
 
-    /// The cluster thread is making progress.
+    /// Records that the cluster thread is making progress.
     pub fn beat(&self) {
         self.cluster_thread.set_oldest(Some(Instant::now()));
     }
 
-    /// The cluster thread has left the cluster in an orderly way.
+    /// Records that the cluster thread has left the cluster gracefully.
     pub fn finish(&self) {
         self.cluster_thread.set_oldest(None);
     }
 
-    /// Why the quorum device must not be renewed, if it must not.
+    /// Returns the reason why the quorum device must not be renewed, if there is one.
     pub fn problem(&self) -> Option<String> {
         let now = Instant::now();
         let reading = self.cluster_thread.read(now);

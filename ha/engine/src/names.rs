@@ -1,5 +1,5 @@
-//! Addresses of names. The system's name service may take its time, or never answer: it is asked on threads of their own, one a
-//! name, and what it said before counts while it says nothing.
+//! Resolves host names. The system resolver may be slow or hang, so each name is resolved on its own thread, and the previous
+//! result is used until a new one arrives.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,44 +7,44 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Names that are known at a time; cluster.conf has less.
+/// The maximum number of cached names, which is more than cluster.conf can contain.
 const NAMES_MAX: usize = 1024;
 
-/// What is known of a name.
+/// The cache entry for a name.
 #[derive(Clone, Debug, Default)]
 struct Known {
-    /// A thread waits for the answer to this question; each has another number.
+    /// The unique number of the lookup that is in flight, if any.
     asking: Option<u64>,
-    /// The last addresses, with port 0.
+    /// The most recent addresses, with port 0.
     addresses: Vec<SocketAddr>,
-    /// Why the last question brought none.
+    /// Why the last lookup returned no address.
     trouble: Option<String>,
 }
 
 type Ask = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
-/// See the module.
+/// A resolver with a cache and timeouts.
 pub(crate) struct Names {
     ask: Arc<Ask>,
     known: Mutex<(BTreeMap<String, Known>, u64)>,
     answered: Condvar,
 }
 
-/// By the name service of the machine.
+/// The instance that uses the system resolver.
 static SYSTEM: LazyLock<Arc<Names>> =
     LazyLock::new(|| Names::new(|name| Ok((name, 0).to_socket_addrs()?.collect())));
 
-/// All addresses of a name, IPv4 before others, and those of this machine alone last. Waits for `patience` at most.
+/// Resolves a name, waiting at most `patience`. IPv4 addresses come before IPv6, and loopback addresses come last.
 pub fn find(name: &str, port: u16, patience: Duration) -> Result<Vec<SocketAddr>, String> {
     let mut all = SYSTEM.find(name, patience)?;
     all.iter_mut().for_each(|address| address.set_port(port));
     Ok(all)
 }
 
-/// Asks for all of these at once, so that [`find`] waits for them together.
+/// Starts concurrent lookups of all these names, so that the following calls to [`find`] do not wait one after another.
 pub(crate) fn ask<'a>(names: impl Iterator<Item = &'a String>) {
     for name in names.filter(|name| name.parse::<IpAddr>().is_err()) {
-        // What fails here fails again where the answer is wanted.
+        // Any error recurs when the result is needed.
         let _ = SYSTEM.question(name);
     }
 }
@@ -82,7 +82,7 @@ impl Names {
         }
     }
 
-    /// Asks, unless somebody does already. Says which question it is.
+    /// Starts a lookup unless one is in flight, and returns its number.
     fn question(self: &Arc<Self>, name: &str) -> Result<u64, String> {
         let mut known = self.known();
         if let Some(question) = known.0.get(name).and_then(|k| k.asking) {

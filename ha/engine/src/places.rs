@@ -1,4 +1,4 @@
-//! Where the nodes are: their names' addresses, and what is wrong with them.
+//! Resolves the nodes' names to addresses, and reports problems with them.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -9,35 +9,35 @@ use ha_node::Addresses;
 
 use super::names;
 
-/// corosync's port.
+/// Corosync's port.
 const PORT: u16 = 5405;
-/// How long the name service may take for all names together.
+/// The total timeout for resolving all names.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Why a node cannot be reached by its name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
-    /// It has no address.
+    /// The name does not resolve.
     #[error("node {name}: {why}; its name has to be in /etc/hosts or the DNS, or be an address")]
     Unknown {
-        /// Whose name.
+        /// The node that has the name.
         node: NodeId,
-        /// It.
+        /// The host name.
         name: String,
-        /// In words.
+        /// The resolver's error message.
         why: String,
     },
-    /// Its address is one of this machine alone, and other nodes have others.
+    /// The name resolves to a loopback address, although other nodes have external addresses.
     #[error(
         "node {name} has the address {address} here, where no other machine reaches it: /etc/hosts has to have the one that the \
          other nodes know"
     )]
     Loopback {
-        /// Whose name.
+        /// The node that has the name.
         node: NodeId,
-        /// It.
+        /// The host name.
         name: String,
-        /// Which.
+        /// The loopback address.
         address: IpAddr,
     },
 }
@@ -50,16 +50,16 @@ impl Problem {
     }
 }
 
-/// See the module.
+/// The resolved addresses of all nodes, and any problems with them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Places {
-    /// Of each node, in the order of its names, up to the first that has none.
+    /// Each node's addresses in the order of its names, up to the first name that does not resolve.
     pub addresses: Addresses,
     pub problems: Vec<Problem>,
 }
 
 impl Places {
-    /// Looks up all names; `me` is this node, where that is known already.
+    /// Resolves all names. `me` is the local node, if that is already known.
     pub fn find(conf: &ClusterConf, me: Option<NodeId>) -> Places {
         let port = conf.cman.port.unwrap_or(PORT);
         let until = Instant::now() + PATIENCE;
@@ -88,8 +88,8 @@ impl Places {
         places
     }
 
-    /// Debian's installer gives a machine's name the address 127.0.1.1: others cannot reach it there, and are not reached from
-    /// there. What faces them is taken in its place.
+    /// Replaces this node's loopback address with the address that faces the other nodes. Debian's installer maps the host name
+    /// to 127.0.1.1, which can neither reach other hosts nor be reached by them.
     fn look_outside(
         &mut self,
         conf: &ClusterConf,
@@ -121,12 +121,12 @@ impl Places {
         }
     }
 
-    /// Why this node cannot listen where the others look for it.
+    /// Returns the reason why this node cannot listen at the address that the others expect.
     pub fn own_problem(&self, me: NodeId) -> Option<&Problem> {
         self.problems.iter().find(|p| p.node() == me)
     }
 
-    /// The one node that has its addresses on this machine.
+    /// Returns the node whose addresses are all local to this host, if there is exactly one.
     pub fn only_here(&self) -> Option<NodeId> {
         let ours = |a: &SocketAddr| UdpSocket::bind(SocketAddr::new(a.ip(), 0)).is_ok();
         let mut here = self.addresses.iter().filter(|(_, all)| !all.is_empty() && all.iter().all(ours));
@@ -138,7 +138,7 @@ fn all_names(node: &ha_conf::ClusterNode) -> impl Iterator<Item = &String> {
     std::iter::once(&node.name).chain(&node.alternatives)
 }
 
-/// This machine's address on the way to `peer`. Nothing is sent.
+/// Returns this host's source address for the route to `peer`. Sends nothing.
 fn facing(peer: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr =
         if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };

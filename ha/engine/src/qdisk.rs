@@ -1,4 +1,4 @@
-//! The quorum disk of a node that runs.
+//! Drives the quorum disk for a running node.
 //!
 //! ```text
 //!  "cluster" thread ──side, memory──▶ "qdisk" thread: ha_quorum::disk ──orders──▶ "qdisk-io" ──▶ the disk
@@ -6,7 +6,7 @@
 //!         └── holds until, let go ───────┘   └── a thread for each heuristic
 //! ```
 //!
-//! Only the IO thread waits for the disk. Where that hangs, the machine still knows when its lease is over.
+//! Only the I/O thread waits for the disk. If the disk hangs, the state machine still notices when its lease expires.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
@@ -27,33 +27,33 @@ use super::hurry;
 use super::liveness::{Liveness, thread_probe};
 use super::qdisk_io::{self, Done, Order};
 
-/// Mail that waits for the thread, which never waits for anything itself.
+/// The capacity of the thread's message queue. The thread itself never blocks on other work.
 const MAIL_MAX: usize = 1024;
-/// Until a disk that was not there is looked for again.
+/// The delay before searching again for a missing disk.
 const AGAIN: Duration = Duration::from_secs(2);
-/// A disk that fails for so long is looked for again: it may have another name by now.
+/// A disk that fails for this long is searched for again, because its name may have changed.
 const LOST: Duration = Duration::from_secs(20);
-/// To say at the end that this node has ended.
+/// The timeout for recording on the disk that this node has stopped.
 const FAREWELL: Duration = Duration::from_secs(1);
-/// The longest sleep, so that the status is true.
+/// The longest sleep, which keeps the status current.
 const LOOK: Duration = Duration::from_secs(1);
-/// The thread never waits for the disk, so it is stuck after this.
+/// The thread never waits for the disk, so it is stuck if an iteration takes this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 enum Mail {
     Side(Side),
     Remember(u64, Vec<u8>),
     Fenced(NodeId, Option<Incarnation>),
-    /// A heuristic ended: its place, and how many tries failed.
+    /// A heuristic has finished: its index, and the number of failed attempts.
     Heuristic(usize, u32),
     Done(Done),
-    /// Nothing goes on at the node by the disk's votes any more.
+    /// The node no longer relies on the disk's votes.
     LetGo,
     GiveWay(SyncSender<()>),
     Stop(SyncSender<()>),
 }
 
-/// See the module.
+/// The cluster thread's handle to the quorum disk thread.
 pub(super) struct QuorumDiskThread {
     mail: SyncSender<Mail>,
     status: Arc<Mutex<QuorumDisk>>,
@@ -77,7 +77,7 @@ impl QuorumDiskThread {
     }
 
     fn post(&self, mail: Mail) {
-        // The thread takes mail at once, unless it is gone.
+        // The thread drains its queue promptly unless it has exited.
         if self.mail.try_send(mail).is_err() {
             tracing::error!("qdiskd: the quorum disk's thread takes no more");
         }
@@ -112,7 +112,7 @@ impl QuorumDevice for QuorumDiskThread {
     fn stop(self: Box<Self>) {
         let (tell, told) = sync_channel(1);
         self.post(Mail::Stop(tell));
-        // A disk that hangs hears nothing; then the lease runs out.
+        // If the disk hangs, nothing is written, and the lease expires instead.
         let _ = told.recv_timeout(FAREWELL);
     }
 }
@@ -127,7 +127,7 @@ fn run(
 ) -> std::io::Result<()> {
     let to = mail.clone();
     let tell = move |done| {
-        // Nobody is there at the end.
+        // The receiver is gone during shutdown.
         let _ = to.send(Mail::Done(done));
     };
     let io = qdisk_io::start(around, settings, tell)?;
@@ -171,34 +171,34 @@ fn run(
     thread.spawn(body).map(drop)
 }
 
-/// What the thread owns.
+/// The state of the quorum disk thread.
 struct Thread {
     settings: Quorumd,
     me: NodeId,
     incarnation: Incarnation,
     handover: Duration,
-    /// None while it is looked for.
+    /// `None` until the disk has been found.
     disk: Option<Disk>,
-    /// When it is to be looked for; none while somebody does.
+    /// When to search for the disk next. `None` while a search is in progress.
     search: Option<Mono>,
-    /// Why it was not found, as it was logged last.
+    /// The last logged reason why the disk was not found.
     missing: Option<String>,
-    /// Every IO has failed since.
+    /// The time since which all I/O has failed.
     failing: Option<Mono>,
     heuristics: Heuristics,
     side: Side,
-    /// The node was told so.
+    /// Whether the node has been told that it holds the disk.
     holds: bool,
-    /// The node is about to leave: its score counts as none.
+    /// Whether the node is about to leave, in which case it reports a score of 0.
     gives_way: bool,
-    /// Of who waits for the next master.
+    /// The channel of the caller that waits for the next master.
     successor: Option<SyncSender<()>>,
     stopping: Option<SyncSender<()>>,
     io: SyncSender<Order>,
     mail: SyncSender<Mail>,
     inbox: Arc<Inbox>,
     status: Arc<Mutex<QuorumDisk>>,
-    /// Members that have not written for too long, and since when each member has not.
+    /// The members that have not written for too long. `absent_since` records since when each member has been missing.
     absent: Arc<Mutex<Vec<NodeId>>>,
     absent_since: BTreeMap<NodeId, Mono>,
     liveness: Arc<Liveness>,
@@ -211,7 +211,7 @@ fn cx() -> DiskCx {
 }
 
 impl Thread {
-    /// Takes one piece of mail, or what the time brought. False at the end.
+    /// Handles one message or timeout. Returns false when the thread should exit.
     fn turn(&mut self, post: &Receiver<Mail>) -> bool {
         let now = clock::now();
         let due = self.disk.as_ref().map_or(Mono::NEVER, Disk::next_deadline);
@@ -243,11 +243,11 @@ impl Thread {
         self.with(|disk, cx| disk.scored(cx, score));
     }
 
-    /// Somebody waits for the end, and the others know, or there is nobody to tell.
+    /// Whether a stop was requested, and either the disk records it or there is no disk.
     fn is_over(&mut self) -> bool {
         let over = self.stopping.is_some() && self.disk.is_none();
         if let Some(tell) = self.stopping.take_if(|_| over) {
-            // Who waited may have given up.
+            // The caller may have timed out.
             let _ = tell.send(());
         }
         over
@@ -270,7 +270,7 @@ impl Thread {
             }
             Mail::Done(done) => self.done(done),
             Mail::LetGo => self.with(Disk::let_go),
-            // The last node keeps the votes: it needs them to leave.
+            // The last node keeps the votes, because it needs them to leave.
             Mail::GiveWay(done) if self.disk.as_ref().is_some_and(Disk::has_candidate) => {
                 if self.disk.as_ref().is_some_and(Disk::claims) {
                     tracing::info!("qdiskd: this node is about to leave, and gives way to another master");
@@ -322,7 +322,7 @@ impl Thread {
         }
     }
 
-    /// Looks for a disk anew that has failed for long.
+    /// Tracks I/O failures, and restarts the search if the disk has been failing for long.
     fn count(&mut self, works: bool) {
         let now = clock::now();
         let since = *self.failing.get_or_insert(now);
@@ -334,13 +334,13 @@ impl Thread {
     }
 
     fn order(&mut self, order: Order) {
-        // One at a time, so that there is room.
+        // Only one request is in flight at a time, so the queue is never full.
         if self.io.try_send(order).is_err() {
             tracing::error!("qdiskd: the thread that reads and writes the quorum disk is gone");
         }
     }
 
-    /// Does something with the machine, and what it wants then.
+    /// Calls `f` on the state machine, then executes its outputs.
     fn with(&mut self, f: impl FnOnce(&mut Disk, DiskCx)) {
         if let Some(disk) = &mut self.disk {
             f(disk, cx());
@@ -350,7 +350,7 @@ impl Thread {
         }
     }
 
-    /// Does something on the node's thread.
+    /// Runs `work` on the cluster thread.
     fn put(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
         self.inbox.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| work(&mut driver.node, cx)));
     }
@@ -379,14 +379,14 @@ impl Thread {
                 self.holds = false;
                 tracing::warn!("qdiskd: this node lets the quorum disk go: {why}");
                 if self.stopping.is_some() {
-                    // Who stops this thread has seen to it.
+                    // The caller that stops this thread has already withdrawn the votes.
                     self.with(Disk::let_go);
                     return;
                 }
                 let mail = self.mail.clone();
                 self.put(move |node, cx| {
                     node.set_device(cx, None);
-                    // Where there is no room, the lease runs out.
+                    // If the queue is full, the lease expires instead.
                     let _ = mail.try_send(Mail::LetGo);
                 });
             }
@@ -401,7 +401,7 @@ impl Thread {
         }
     }
 
-    /// Why this node must not write its heartbeat, if it must not.
+    /// Returns the reason why this node must not write its heartbeat, if there is one.
     fn suspension(&self) -> Option<String> {
         self.liveness.problem().map(|problem| format!("this node has suspended its heartbeat: {problem}"))
     }
@@ -419,7 +419,7 @@ impl Thread {
         *base::lock(&self.absent) = overdue.map(|(id, _)| *id).collect();
     }
 
-    /// Writes down how things are.
+    /// Publishes the current status.
     fn tell(&self) {
         let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(disk) = &self.disk else {

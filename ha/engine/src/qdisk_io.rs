@@ -1,4 +1,4 @@
-//! Finds the quorum disk, reads and writes it: on a thread that may hang with the disk, and then nobody else does.
+//! Finds, reads and writes the quorum disk on a dedicated thread, so that a hung disk blocks nothing else.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,19 +16,19 @@ use super::device::Around;
 use super::hurry;
 use super::quorum_disk::{AttachedAs, DiskExtent, QuorumDevice, block_devices};
 
-/// Requests between two checks of the header, which notice a disk that was wiped or reused.
+/// The number of requests between header checks, which detect a disk that was wiped or reused.
 const HEADER_CHECK_INTERVAL: u32 = 16;
-/// How long a device is asked whether it is the one. One that hangs is asked again once it has answered.
+/// The timeout for probing a device. A hung device is probed again only after it has responded.
 const PROBE: Duration = Duration::from_secs(3);
 
-/// What the thread is to do.
+/// A request to the I/O thread.
 pub(super) enum Order {
     Find,
     Read { offset: u64, bytes: usize },
     Write { offset: u64, data: Vec<u8> },
 }
 
-/// What it did.
+/// The result of a request.
 pub(super) enum Done {
     Found { name: String, layout: Layout, made_s: u64 },
     Missing(String),
@@ -36,7 +36,7 @@ pub(super) enum Done {
     Written(Result<(), String>),
 }
 
-/// Where a disk is.
+/// The location of a disk: a registry name or a path.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Place {
     Registered(String),
@@ -52,14 +52,14 @@ impl std::fmt::Display for Place {
     }
 }
 
-/// See the module.
+/// The state of the I/O thread.
 pub(super) struct Finder {
     root: Root,
     registry: Arc<Registry>,
     attached_as: AttachedAs,
     device: Option<String>,
     label: Option<String>,
-    /// Devices that have not answered yet.
+    /// The devices whose probe has not finished yet.
     hanging: BTreeMap<Place, Receiver<Option<Header>>>,
     found: Option<(Place, Header)>,
     open: Option<QuorumDevice>,
@@ -67,7 +67,7 @@ pub(super) struct Finder {
     unchecked: u32,
 }
 
-/// Starts the thread; it ends when nobody can send orders any more.
+/// Starts the thread, which exits when all senders have been dropped.
 pub(super) fn start(
     around: &Around,
     settings: &Quorumd,
@@ -76,7 +76,7 @@ pub(super) fn start(
     let (send, orders) = sync_channel::<Order>(1);
     let (root, registry) = (around.root.clone(), Arc::clone(&around.registry));
     let attached_as = Arc::clone(&around.attached_as);
-    // The node loses the disk's votes by then, and may go on without them.
+    // After this timeout the node loses the disk's votes, but it may continue without them.
     let probe = Probe::new(Subject {
         name: "the quorum disk".into(),
         scope: Scope::Report,
@@ -101,7 +101,7 @@ pub(super) fn start(
             unchecked: 0,
         };
         while let Ok(order) = orders.recv() {
-            // A search waits for every device of the machine in turn.
+            // Do not time a search, because it waits for each of the host's devices in turn.
             let _in_flight = (!matches!(order, Order::Find)).then(|| probe.begin());
             tell(finder.obey(order));
         }
@@ -119,7 +119,8 @@ impl Finder {
         }
     }
 
-    /// After an error the device is opened anew: it may have been replaced, and a file's lost writes are forgotten only so.
+    /// Runs `f` on the disk. After an error the device is reopened, because it may have been replaced, and because only reopening
+    /// clears a file's record of lost writes.
     fn with<T>(&mut self, f: impl FnOnce(&QuorumDevice) -> Result<T, String>) -> Result<T, String> {
         let disk = match self.open.take() {
             Some(disk) if self.unchecked < HEADER_CHECK_INTERVAL => disk,
@@ -137,7 +138,7 @@ impl Finder {
         self.checked(self.open(place)?)
     }
 
-    /// `disk`, if it still has the header with which it was found.
+    /// Returns `disk` if it still has the header with which it was found.
     fn checked(&mut self, disk: QuorumDevice) -> Result<QuorumDevice, String> {
         let (place, header) = self.found.as_ref().ok_or("it was not found yet")?;
         self.unchecked = 0;
@@ -183,7 +184,7 @@ impl Finder {
         Ok(found)
     }
 
-    /// A name of the registry, or else a path.
+    /// Interprets `device` as a registry name, or else as a path.
     fn place(&self, device: &str) -> Place {
         match self.registry.get(device) {
             Some(_) => Place::Registered(device.to_owned()),
@@ -191,7 +192,7 @@ impl Finder {
         }
     }
 
-    /// Looks at all devices, as `mkqdisk -L` does.
+    /// Searches all devices for the label, as `mkqdisk -L` does.
     fn labelled(&mut self, label: &str) -> Option<Place> {
         let names = self.registry.names();
         let paths = block_devices(&self.root).into_iter();
@@ -201,7 +202,7 @@ impl Finder {
         all.into_iter().find(|place| self.probe(place).is_some_and(|header| header.label == label))
     }
 
-    /// The header of a device, asked on a thread of its own: one of them may hang.
+    /// Reads a device's header on a separate thread, because the device may hang.
     fn probe(&mut self, place: &Place) -> Option<Header> {
         let answer = match self.hanging.remove(place) {
             Some(answer) => answer,
@@ -212,7 +213,7 @@ impl Finder {
                 let look = move || {
                     let disk = open(&registry, &attached_as, &place, false).ok();
                     let header = disk.and_then(|d| d.header().ok().filter(|h| h.fits(d.layout)));
-                    // Who asked may have given up.
+                    // The caller may have timed out.
                     let _ = tell.send(header);
                 };
                 std::thread::Builder::new().name("qdisk-probe".into()).spawn(look).ok()?;
@@ -233,8 +234,8 @@ impl Finder {
     }
 }
 
-/// A device that this daemon has attached, or a partition of one, is used without the kernel. Attachments stop before the quorum disk
-/// does, and a request to a stopped one would keep the daemon from exiting.
+/// Opens the disk. A device that this daemon has attached, or a partition of one, is accessed directly instead of through the
+/// kernel. Attachments stop before the quorum disk does, and a request to a stopped one would keep the daemon from exiting.
 fn open(
     registry: &Registry,
     attached_as: &AttachedAs,

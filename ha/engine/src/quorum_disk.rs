@@ -1,4 +1,4 @@
-//! A quorum disk as a device: of the registry, of the machine, or a file.
+//! Block access to a quorum disk, which is a registry device, a kernel block device or a file.
 
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -9,16 +9,16 @@ use block::BlockDevice;
 use ha_conf::qdisk::{Damage, Header, Layout};
 use reactor::{Blocking, FileDevice, FileError, FileOptions};
 
-/// The sectors of most devices.
+/// The sector size of most devices.
 const SECTOR: u32 = 512;
 
-/// The registry's name for the device that this daemon has attached under a device number.
+/// Returns the registry name of the device that this daemon has attached under a device number.
 pub type AttachedAs = Arc<dyn Fn(u64) -> Option<String> + Send + Sync>;
 
 /// Why a device has no quorum disk header.
 #[derive(Debug, thiserror::Error)]
 pub enum HeaderError {
-    /// The read failed, so the device may well be a quorum disk.
+    /// The read failed, so the device may still be a quorum disk.
     #[error("{0}")]
     Unreadable(String),
     /// The device holds something else.
@@ -26,7 +26,7 @@ pub enum HeaderError {
     Invalid(Damage),
 }
 
-/// The part of a whole disk that a block device of the kernel covers.
+/// The part of a whole disk that a kernel block device covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DiskExtent {
     /// The device number of the whole disk.
@@ -36,7 +36,7 @@ pub(crate) struct DiskExtent {
 }
 
 impl DiskExtent {
-    /// None unless `path` is a block device that sysfs describes.
+    /// Returns `None` unless `path` is a block device that sysfs describes.
     pub fn of(path: &Path) -> Option<DiskExtent> {
         let number = std::fs::metadata(path).ok().filter(|m| m.file_type().is_block_device())?.rdev();
         let dir = format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
@@ -58,21 +58,21 @@ impl DiskExtent {
     }
 }
 
-/// A device, and where things are on it. For the thread that opened it.
+/// An open quorum disk and its layout. Use it only on the thread that opened it.
 pub struct QuorumDevice {
-    /// The way to it.
+    /// The blocking handle to the device.
     pub blocks: Blocking,
-    /// Bytes of a sector.
+    /// The sector size in bytes.
     pub sector: u32,
-    /// Where things are.
+    /// The on-disk layout.
     pub layout: Layout,
     /// The partition of `blocks` that holds the quorum disk.
     extent: Option<DiskExtent>,
 }
 
 impl QuorumDevice {
-    /// Opens a block device or a file: a device past the page cache, since other machines write there. Nobody else may have it
-    /// in use where it is `exclusive`.
+    /// Opens a block device or a file. A block device bypasses the page cache, because other hosts write to it. With `exclusive`,
+    /// the device must not be in use elsewhere.
     pub fn open(path: &Path, write: bool, exclusive: bool) -> Result<QuorumDevice, String> {
         let is_file = std::fs::metadata(path).map_err(|e| format!("{}: {e}", path.display()))?.is_file();
         let options = |block_bytes| FileOptions {
@@ -89,7 +89,7 @@ impl QuorumDevice {
         };
         let device = device.map_err(|e| e.to_string())?;
         let mut disk = QuorumDevice::of(&path.display().to_string(), Arc::new(device), sector)?;
-        // A file has the sectors that it was made for.
+        // For a file, use the sector size that it was formatted for.
         if let Some(own) = disk.header().ok().filter(|_| is_file).and_then(|h| h.sector)
             && let Some(layout) = Layout::new(own)
         {
@@ -98,7 +98,7 @@ impl QuorumDevice {
         Ok(disk)
     }
 
-    /// Opens a device of the registry, which has that name.
+    /// Opens the registry device called `name`.
     pub fn registered(name: &str, device: Arc<dyn BlockDevice>) -> Result<QuorumDevice, String> {
         let sector = device.geometry().logical_block_bytes;
         QuorumDevice::of(name, device, sector)
@@ -111,17 +111,17 @@ impl QuorumDevice {
         Ok(QuorumDevice { blocks, sector, layout, extent: None })
     }
 
-    /// Confines it to a partition.
+    /// Restricts access to a partition.
     pub(crate) fn within(self, extent: DiskExtent) -> QuorumDevice {
         QuorumDevice { extent: Some(extent), ..self }
     }
 
-    /// Its size in bytes.
+    /// Returns the size in bytes.
     pub(crate) fn size(&self) -> u64 {
         self.extent.map_or_else(|| self.blocks.geometry().size_bytes, |extent| extent.bytes)
     }
 
-    /// Where a range of the quorum disk is on `blocks`.
+    /// Translates a range of the quorum disk to an offset on `blocks`.
     fn locate(&self, offset: u64, bytes: usize) -> Result<u64, String> {
         match self.extent {
             None => Ok(offset),
@@ -136,14 +136,14 @@ impl QuorumDevice {
         block.map(|b| b.to_vec()).map_err(|e| format!("read at {offset}: {e}"))
     }
 
-    /// Writes whole sectors, and has them on the medium.
+    /// Writes whole sectors to stable storage.
     pub fn write(&self, offset: u64, block: &[u8]) -> Result<(), String> {
         self.blocks
             .write(self.locate(offset, block.len())?, block, true)
             .map_err(|e| format!("write at {offset}: {e}"))
     }
 
-    /// Reads its header.
+    /// Reads the disk header.
     pub fn header(&self) -> Result<Header, HeaderError> {
         let (offset, bytes) = (self.layout.header(), self.layout.sector());
         if self.size() < offset + bytes as u64 {
@@ -154,7 +154,7 @@ impl QuorumDevice {
     }
 }
 
-/// The machine's block devices that nothing else is made of, by name. A root without a /sys shares those of the machine.
+/// Returns the host's block devices that have no holders, sorted by name. If `root` has no /sys, the host's real root is used.
 pub fn block_devices(root: &Root) -> Vec<PathBuf> {
     let machine = Root::default();
     let root = if root.join("/sys").exists() { root } else { &machine };

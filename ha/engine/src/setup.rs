@@ -1,4 +1,4 @@
-//! What a node starts with: first what the files say, then where the nodes are, for which others may have to be asked.
+//! Gathers what a node needs to start: first its files, then the nodes' addresses, which may require the resolver.
 
 use std::io;
 use std::net::UdpSocket;
@@ -14,25 +14,26 @@ use super::files::{Files, RECORD};
 use super::places::{Places, Problem};
 use super::store::{self, Store};
 
-/// The configuration, below the root.
+/// The path of cluster.conf below the root.
 pub const CONFIGURATION: &str = "/etc/cluster/cluster.conf";
-/// The cluster's key, 32 bytes.
+/// The path of the 32-byte cluster key.
 pub const KEY: &str = "/etc/cluster/key";
-/// The name that this node has in cluster.conf, where neither its host name nor its addresses tell.
+/// The file that holds this node's name in cluster.conf. It is needed if neither the host name nor the addresses identify the
+/// node.
 pub const NAME: &str = "/etc/cluster/nodename";
-/// The machine's name (uname(2)).
+/// The file that holds the host name (uname(2)).
 const HOST_NAME: &str = "/proc/sys/kernel/hostname";
 
-/// Why there is no node.
+/// Why the node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     /// A file cannot be read or written.
     #[error("{0}: {1}")]
     File(PathBuf, #[source] io::Error),
-    /// The stable storage cannot be read or written.
+    /// The node's persistent state cannot be read or written.
     #[error("{0}")]
     State(#[source] io::Error),
-    /// cluster.conf is not in order.
+    /// cluster.conf is invalid.
     #[error("{0}: {1}")]
     Configuration(PathBuf, String),
     /// There is no cluster.conf.
@@ -41,25 +42,25 @@ pub enum SetupError {
     /// There is no key.
     #[error("there is no {0}: copy it from another node, or make the first one (`plinth keygen`)")]
     NoKey(PathBuf),
-    /// The key is none.
+    /// The key file is invalid.
     #[error("{0}: a cluster key has 32 bytes; `plinth keygen` makes one")]
     Key(PathBuf),
     /// This node has no address that the others could reach.
     #[error(transparent)]
     Address(#[from] Problem),
-    /// Nothing says which node this is.
+    /// The local node cannot be identified in cluster.conf.
     #[error("{CONFIGURATION} does not tell which node this is: write its name there into {NAME}")]
     WhoAmI,
-    /// An address cannot be listened at.
+    /// An address cannot be bound.
     #[error("UDP {0}: {1}")]
     Socket(std::net::SocketAddr, #[source] io::Error),
-    /// The system refuses what a thread needs.
+    /// A thread, or a resource that it needs, cannot be created.
     #[error("the cluster's thread cannot be started: {0}")]
     Thread(#[source] io::Error),
 }
 
 impl SetupError {
-    /// Whether it may be otherwise in a moment, without a change of the files: a network, a name service or a disk is not there yet.
+    /// Whether the error may clear without a change to the files, because a network, the resolver or a disk is not available yet.
     pub fn passes(&self) -> bool {
         match self {
             SetupError::Address(_) => true,
@@ -80,24 +81,24 @@ pub(super) struct Setup {
     pub problems: Vec<Problem>,
 }
 
-/// What the files say.
+/// The settings that are read from the node's files.
 pub(super) struct Settings {
     root: Root,
     conf: ClusterConf,
     file: File,
     key: ClusterKey,
-    /// None where only its addresses can tell.
+    /// The local node, or `None` if only its addresses can identify it.
     me: Option<NodeId>,
-    /// This life of the node, once it has begun.
+    /// The state store, once the new incarnation has begun.
     store: Option<Store>,
 }
 
-/// Whether the files below `root` ask for a node.
+/// Whether the files below `root` configure a cluster node.
 pub fn is_configured(root: &Root) -> bool {
     root.join(CONFIGURATION).exists() && root.join(KEY).exists()
 }
 
-/// What cluster.conf says, whether the node runs or not.
+/// Reads cluster.conf, whether or not the node is running.
 pub fn configured(root: &Root) -> Result<ClusterConf, SetupError> {
     read_configuration(root).map(|(_, conf)| conf)
 }
@@ -114,14 +115,14 @@ impl Settings {
         Ok(Settings { root: root.clone(), conf, file, key, me, store: None })
     }
 
-    /// What cluster.conf says now, and who this node is by that.
+    /// Rereads cluster.conf and identifies the local node again.
     pub fn read_again(&mut self) -> Result<(), SetupError> {
         (self.file.text, self.conf) = read_configuration(&self.root)?;
         self.me = who_am_i(&self.root, &self.conf)?;
         Ok(())
     }
 
-    /// Begins another life of the node, once.
+    /// Begins a new incarnation of the node. Repeated calls have no effect.
     pub fn begin(&mut self) -> Result<(), SetupError> {
         if self.store.is_none() {
             let store = Store::open(self.root.join(store::STATE)).map_err(SetupError::State)?;
@@ -130,13 +131,13 @@ impl Settings {
         Ok(())
     }
 
-    /// This node as it names itself to storage before it is in the cluster, as far as that is known.
+    /// Returns the incarnation that this node presents to storage before it has joined the cluster, if that is known yet.
     pub fn life(&self) -> Option<Life> {
         let (node, incarnation) = (self.me?, self.store.as_ref()?.incarnation());
         Some(Life { cluster: self.conf.name.clone(), node, incarnation, epoch: Epoch(0) })
     }
 
-    /// The rest, that others may have to be asked for. After an error it can be tried again.
+    /// Finishes the setup, including the steps that may need the resolver. It can be retried after an error.
     pub fn complete(&mut self) -> Result<Setup, SetupError> {
         let me = match self.me {
             Some(me) => me,
@@ -190,7 +191,7 @@ fn read_configuration(root: &Root) -> Result<(String, ClusterConf), SetupError> 
     Ok((text, conf))
 }
 
-/// The key of this node's cluster.
+/// Reads the cluster key.
 pub fn read_key(root: &Root) -> Result<ClusterKey, SetupError> {
     let path = root.join(KEY);
     let bytes = std::fs::read(&path).map_err(|e| match e.kind() {
@@ -200,7 +201,7 @@ pub fn read_key(root: &Root) -> Result<ClusterKey, SetupError> {
     <[u8; 32]>::try_from(bytes).map(ClusterKey).map_err(|_| SetupError::Key(path))
 }
 
-/// Who reads a key is as good as a node.
+/// Warns if other users can access the key, because anyone who has it can act as a node.
 pub fn warn_of_readers(key: &Path) {
     if std::fs::metadata(key).is_ok_and(|m| m.permissions().mode() & 0o077 != 0) {
         let path = key.display();
@@ -208,7 +209,8 @@ pub fn warn_of_readers(key: &Path) {
     }
 }
 
-/// By the file that says it, else by the host name as cman does. None: its addresses may tell.
+/// Identifies the local node by the node name file, or else by host name as cman does. After `None`, the addresses may still
+/// identify it.
 fn who_am_i(root: &Root, conf: &ClusterConf) -> Result<Option<NodeId>, SetupError> {
     let path = root.join(NAME);
     match std::fs::read_to_string(&path) {
@@ -222,7 +224,7 @@ fn who_am_i(root: &Root, conf: &ClusterConf) -> Result<Option<NodeId>, SetupErro
     }
     let host = std::fs::read_to_string(HOST_NAME).unwrap_or_default().trim().to_owned();
     let short = |name: &str| name.split('.').next().unwrap_or(name).to_owned();
-    // cman goes by the first name that is the same without its domain.
+    // cman uses the first name that matches without the domain.
     let same = |n: &&ha_conf::ClusterNode| short(&n.name) == short(&host);
     Ok(conf.node_of_host(&host).or_else(|| conf.nodes.iter().find(same)).map(|n| n.id))
 }

@@ -1,8 +1,8 @@
-//! The node's UDP sockets: one for each of its addresses, and one for each address of a peer.
+//! The node's UDP sockets: one for each local address, and a connected one for each peer address.
 //!
-//! Linux gives a datagram to the socket that is connected with its sender, before one that takes all. So what strangers send fills a
-//! queue of their own, and signs of life pass also in a flood. The connected one also hears that the peer's machine refuses what is
-//! sent there, since nobody listens any more.
+//! Linux delivers a datagram to the socket that is connected to its sender in preference to an unconnected one. Traffic from
+//! unknown senders therefore fills a separate queue, and heartbeats get through even during a flood. A connected socket also
+//! reports when the peer's host refuses datagrams because nothing listens there any more.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,35 +14,35 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::net::sockopt::set_socket_reuseaddr;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, connect, socket_with};
 
-/// Datagrams that are taken from one socket before others have their turn.
+/// The maximum number of datagrams read from one socket before moving to the next.
 const BATCH: usize = 64;
-/// More than any datagram of ours.
+/// The receive buffer size, which exceeds any valid datagram.
 const DATAGRAM_BYTES: usize = 2048;
 
-/// What comes from an address.
+/// An input from a remote address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Heard<'a> {
     Datagram(&'a [u8]),
-    /// Its machine says that nobody listens there.
+    /// The remote host reports that nothing listens at the address.
     Refusal,
 }
 
-/// See the module.
+/// The unconnected and per-peer sockets of a node.
 pub(super) struct Sockets {
     own: Vec<UdpSocket>,
-    /// With the number of this node's address, and whom it hears.
+    /// The connected sockets, each with the index of its local address and the peer's address.
     peers: Vec<(usize, SocketAddr, UdpSocket)>,
-    /// For whom they are.
+    /// The node addresses for which the connected sockets were created.
     addresses: BTreeMap<NodeId, Vec<SocketAddr>>,
 }
 
 impl Sockets {
-    /// With those that are bound to this node's addresses.
+    /// Takes the sockets that are bound to this node's addresses.
     pub fn new(own: Vec<UdpSocket>) -> Sockets {
         Sockets { own, peers: Vec::new(), addresses: BTreeMap::new() }
     }
 
-    /// Sees to it that each peer has its sockets, also after a change of the configuration.
+    /// Creates the connected sockets for each peer, and recreates them if the addresses have changed.
     pub fn follow(&mut self, me: NodeId, addresses: &BTreeMap<NodeId, Vec<SocketAddr>>) {
         if self.addresses == *addresses {
             return;
@@ -54,14 +54,14 @@ impl Sockets {
             for peer in peers.copied().collect::<Vec<_>>() {
                 match self.near(path, peer) {
                     Ok(socket) => self.peers.push((path, peer, socket)),
-                    // It is heard all the same, with everybody else.
+                    // The peer's datagrams still arrive on the unconnected socket.
                     Err(e) => tracing::warn!("UDP from {peer} has no queue of its own: {e}"),
                 }
             }
         }
     }
 
-    /// A socket with this node's address that hears `peer` alone.
+    /// Creates a socket on this node's address that receives only from `peer`.
     fn near(&self, path: usize, peer: SocketAddr) -> io::Result<UdpSocket> {
         let all = &self.own[path];
         let own = all.local_addr()?;
@@ -69,7 +69,7 @@ impl Sockets {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(family, SocketType::DGRAM, flags, None)?;
         set_socket_reuseaddr(&socket, true)?;
-        // Only now: no other program may have this address.
+        // Allow reuse only during the bind, so that no other program can take this address.
         set_socket_reuseaddr(all, true)?;
         let bound = bind(&socket, &own);
         set_socket_reuseaddr(all, false)?;
@@ -77,18 +77,18 @@ impl Sockets {
         Ok(socket.into())
     }
 
-    /// With the number of this node's address, and the peer where there is one.
+    /// Iterates over all sockets, each with the index of its local address and its peer, if it is connected.
     fn all(&self) -> impl Iterator<Item = (usize, Option<SocketAddr>, &UdpSocket)> {
         let peers = self.peers.iter().map(|(path, peer, socket)| (*path, Some(*peer), socket));
         peers.chain(self.own.iter().enumerate().map(|(path, socket)| (path, None, socket)))
     }
 
-    /// What poll(2) waits for.
+    /// Returns the descriptors for poll(2).
     pub fn wanted(&self) -> impl Iterator<Item = PollFd<'_>> {
         self.all().map(|(_, _, socket)| PollFd::from_borrowed_fd(socket.as_fd(), PollFlags::IN))
     }
 
-    /// Takes what came: a part of each queue, those of peers first.
+    /// Reads a batch of datagrams from each socket, starting with the peers' sockets.
     pub fn receive(&self, mut take: impl FnMut(usize, SocketAddr, Heard<'_>)) {
         let mut buffer = [0; DATAGRAM_BYTES];
         for (path, peer, socket) in self.all() {
@@ -99,16 +99,16 @@ impl Sockets {
                         take(path, peer, Heard::Refusal);
                     }
                     (Err(e), _) if e.kind() == io::ErrorKind::WouldBlock => break,
-                    // It is about an earlier datagram: the peer's silence tells enough.
+                    // The error concerns an earlier datagram, and the peer's silence is signal enough.
                     (Err(_), _) => {}
                 }
             }
         }
     }
 
-    /// Sends from this node's address `path`.
+    /// Sends from the local address with index `path`.
     pub fn send(&self, path: usize, to: SocketAddr, bytes: &[u8]) {
-        // What is not sent is lost like on the wire, and sent again.
+        // A failed send is like a packet lost on the network, and is retransmitted.
         if let Some(Err(e)) = self.own.get(path).map(|s| s.send_to(bytes, to)) {
             tracing::debug!("UDP to {to}: {e}");
         }
@@ -129,7 +129,7 @@ mod tests {
         let addresses = [(NodeId(1), vec![here]), (NodeId(2), vec![there])].into();
         sockets.follow(NodeId(1), &addresses);
         assert!(UdpSocket::bind(here).is_err(), "the address is taken");
-        // More than the kernel keeps.
+        // More than the kernel buffers.
         (0..20_000).for_each(|_| assert_eq!(stranger.send_to(&[0; 64], here).unwrap(), 64));
         peer.send_to(b"alive", here).unwrap();
         let mut heard = Vec::new();
@@ -143,7 +143,7 @@ mod tests {
         let mut buffer = [0; 8];
         assert_eq!(peer.recv_from(&mut buffer).unwrap(), (4, here));
 
-        // The peer's process ends, and its machine does not.
+        // The peer's process exits while its host stays up.
         drop(peer);
         sockets.send(0, there, b"are you there?");
         let mut refused = Vec::new();

@@ -1,4 +1,4 @@
-//! From files to a node that runs: what is missing and may come by itself is waited for, on the thread that will be the node's.
+//! Starts a node from its files. The future cluster thread waits for any prerequisite that is only temporarily missing.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
@@ -10,26 +10,26 @@ use super::driver::{Closer, Driver, Inbox};
 use super::setup::{Settings, Setup, SetupError};
 use super::{Gone, Surroundings, hurry};
 
-/// Most nodes have begun by then; who starts one does not wait longer.
+/// How long the caller waits for the node to start, which is usually enough.
 const USUAL: Duration = Duration::from_secs(1);
-/// Between two attempts.
+/// The retry delay.
 const PAUSE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 enum Phase {
-    /// The first attempt.
+    /// The first attempt is in progress.
     #[default]
     Begins,
-    /// It is tried again; why.
+    /// An attempt failed for this reason, and will be retried.
     Waits(String),
     Runs,
-    /// It will not run.
+    /// The start has failed permanently.
     Failed(SetupError),
-    /// Nobody wants it any more.
+    /// The start was cancelled.
     Over,
 }
 
-/// See the module.
+/// The startup progress, shared between the cluster thread and its callers.
 #[derive(Debug, Default)]
 pub(super) struct Start {
     state: Mutex<(Phase, Option<Life>)>,
@@ -41,7 +41,7 @@ impl Start {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the node can be asked.
+    /// Checks that the node can accept requests.
     pub fn look(&self) -> Result<(), Gone> {
         match &self.state().0 {
             Phase::Begins => Err(Gone::Waits("it is about to begin".into())),
@@ -56,7 +56,7 @@ impl Start {
         self.state().1.clone()
     }
 
-    /// Ends a start that has not come to its end. False where the node runs, or did.
+    /// Cancels an unfinished start. Returns false if there is no start in progress.
     pub fn give_up(&self) -> bool {
         let mut state = self.state();
         let waits = matches!(state.0, Phase::Begins | Phase::Waits(_));
@@ -67,7 +67,7 @@ impl Start {
         waits
     }
 
-    /// The node is there; false where nobody wants it any more.
+    /// Marks the node as running. Returns false if the start was cancelled.
     fn runs(&self, life: Life) -> bool {
         let mut state = self.state();
         if matches!(state.0, Phase::Over) {
@@ -78,12 +78,12 @@ impl Start {
         true
     }
 
-    /// After an attempt that failed: waits for the next one, where there is one.
+    /// Records a failed attempt and waits for the retry. Returns false if there will be none.
     fn goes_on(&self, why: SetupError) -> bool {
         let mut state = self.state();
         match state.0 {
             Phase::Over => return false,
-            // Who starts it hears of that. After a first attempt that waits nobody would.
+            // Only on the first attempt is the caller still waiting to receive a permanent error.
             Phase::Begins if !why.passes() => {
                 state.0 = Phase::Failed(why);
                 self.changed.notify_all();
@@ -109,17 +109,17 @@ impl Start {
         self.changed.notify_all();
     }
 
-    /// Tries until everything is there; none where nobody waits for it any more.
+    /// Retries until the setup is complete. Returns `None` if the start was cancelled or has failed permanently.
     fn complete(&self, mut settings: Settings) -> Option<Setup> {
         loop {
-            // Sessions that are made before the rest is there name this life.
+            // Sessions that are created before the setup finishes use this incarnation.
             let begun = settings.begin();
             self.state().1 = settings.life();
             let mut trouble = match begun.and_then(|()| settings.complete()) {
                 Ok(setup) => return Some(setup),
                 Err(why) => Some(why),
             };
-            // Somebody may mend cluster.conf meanwhile.
+            // An administrator may fix cluster.conf in the meantime.
             while let Some(why) = trouble {
                 if !self.goes_on(why) {
                     return None;
@@ -130,7 +130,7 @@ impl Start {
     }
 }
 
-/// Starts the node's thread. Returns once the node runs or has to wait; an error where it never will.
+/// Starts the cluster thread. Returns once the node is running or has to wait, and fails if it can never start.
 pub(super) fn begin(
     root: &Root,
     inbox: &Arc<Inbox>,

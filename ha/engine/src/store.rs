@@ -1,4 +1,4 @@
-//! Stable storage: one small file, written whole, on a thread of its own.
+//! The node's persistent state: one small file that a dedicated thread rewrites as a whole.
 
 use std::fs::File;
 use std::io;
@@ -15,14 +15,14 @@ use serde_json::{Map, Value, json};
 
 use super::hurry;
 
-/// Where it is, below the root.
+/// The path of the state file below the root.
 pub(super) const STATE: &str = "/var/lib/plinth/cluster/state";
 
-/// Nobody starts so often.
+/// A sanity limit that no real number of restarts reaches.
 const INCARNATION_MAX: u64 = 1 << 48;
-/// Before a write that failed is tried again: first, and at most.
+/// The initial and the maximum retry delay after a failed write.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
-/// How long the node before may need for its last write.
+/// How long to wait for the previous node instance to finish its last write.
 const HANDOVER: Duration = Duration::from_millis(500);
 
 /// A write that takes longer means that the disk hangs.
@@ -30,23 +30,23 @@ const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// A new node's incarnation follows the clock if that is further ahead than this, in seconds.
 const CLOCK_STEP_MIN: u64 = 60;
 
-/// The file.
+/// The content of the state file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct State {
-    /// The present start of the node.
+    /// The node's current incarnation.
     #[serde(rename = "life")]
     incarnation: u64,
-    /// The greatest epoch that it promised.
+    /// The highest epoch that the node has promised.
     epoch: u64,
-    /// What its judge knows.
+    /// The encoded state of the quorum logic.
     knowledge: Inner,
-    /// Quorate views that it saw.
+    /// The encoded quorate views that the node has seen.
     views: Inner,
-    /// For the next start.
+    /// Information for the next start.
     mark: Mark,
 }
 
-/// Bytes that nodes send each other, too, and the version of what is in them.
+/// Encoded data that nodes also exchange, with its format version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Inner {
     format: u32,
@@ -63,7 +63,8 @@ impl Inner {
 impl state::Stored for State {
     const VERSION: u32 = 1;
 
-    /// Version 0 had the bytes alone, which were of the first format, and no mark: the node was in a cluster, or never.
+    /// Upgrades version 0, which had bare bytes in format 1 and no mark. The mark is inferred from whether the node was ever in a
+    /// cluster.
     fn next(_: u32, mut fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
         let last = if fields.get("epoch") == Some(&json!(0)) { Last::Nothing } else { Last::Both };
         fields.insert("mark".into(), json!(Mark { last, ..Mark::default() }));
@@ -75,7 +76,8 @@ impl state::Stored for State {
     }
 }
 
-/// The incarnation after the one in the file, and what that one stored. Whatever it holds: what no node writes is an error.
+/// Parses the state file. Returns the next incarnation and what the previous one stored. Content that no node would write is an
+/// error.
 pub(crate) fn read(bytes: &[u8]) -> io::Result<(u64, Stored, Mark)> {
     let read = || {
         let State { incarnation, epoch, knowledge, views, mark } = state::from_bytes(bytes)?;
@@ -94,15 +96,15 @@ pub(crate) fn read(bytes: &[u8]) -> io::Result<(u64, Stored, Mark)> {
     })
 }
 
-/// See the module.
+/// The open state file.
 #[derive(Debug)]
 pub(super) struct Store {
     path: PathBuf,
     incarnation: u64,
-    /// As it was written last.
+    /// The latest state to be written.
     stored: Stored,
     mark: Mark,
-    /// Locked: nobody else writes there.
+    /// The directory, locked to exclude other writers.
     _dir: File,
 }
 
@@ -110,8 +112,9 @@ fn unix_time() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |t| t.as_secs())
 }
 
-/// The incarnation for a node whose file would give it `next`. A reinstalled node took its first one from a clock that may have been
-/// behind, so it catches up until it has been a member. Any other node must not: the peers recognize an old copy by its number.
+/// Returns the incarnation for a node whose file would give it `next`. A reinstalled node took its first incarnation from a clock
+/// that may have been behind, so it catches up until it has been a member. Any other node must not, because the peers recognize
+/// an old copy of the state by its incarnation.
 fn catch_up(next: u64, stored: &Stored, mark: &Mark, unix_time: u64) -> u64 {
     if !stored.is_new() {
         return next;
@@ -121,7 +124,7 @@ fn catch_up(next: u64, stored: &Stored, mark: &Mark, unix_time: u64) -> u64 {
     used.map_or(next, |used| next.max(used + 1))
 }
 
-/// Waits for the node before, which may still be writing.
+/// Locks the directory, waiting for the previous node instance, which may still be writing.
 fn lock(dir: &Path) -> io::Result<File> {
     let (file, until) = (File::open(dir)?, Instant::now() + HANDOVER);
     while let Err(e) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -136,15 +139,15 @@ fn lock(dir: &Path) -> io::Result<File> {
 }
 
 impl Store {
-    /// Reads the file, and begins the next incarnation in it. A file that cannot be understood is an error: to start without it could
-    /// make two sides quorate.
+    /// Reads the file and records the next incarnation in it. An unparsable file is an error, because starting without it could
+    /// make two partitions quorate.
     pub fn open(path: PathBuf) -> io::Result<Store> {
         let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
         let dir = path.parent().unwrap_or(Path::new("/"));
         let dir = state::make_dir(dir).and_then(|()| lock(dir)).map_err(named)?;
         let (incarnation, stored, mark) = match std::fs::read(&path) {
             Ok(bytes) => read(&bytes).map_err(named)?,
-            // A node that was set up anew comes after all of its earlier starts, which the others may know.
+            // A reinstalled node must have a higher incarnation than all its earlier ones, which the peers may remember.
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 (unix_time() + 1, Stored::default(), Mark::default())
             }
@@ -157,17 +160,17 @@ impl Store {
         Ok(store)
     }
 
-    /// The one that it began.
+    /// Returns the incarnation that began when the store was opened.
     pub fn incarnation(&self) -> Incarnation {
         Incarnation(self.incarnation)
     }
 
-    /// What the one before stored, until there is something later.
+    /// Returns the latest state, which is initially the one that the previous incarnation stored.
     pub fn stored(&self) -> Stored {
         self.stored.clone()
     }
 
-    /// And its mark.
+    /// Returns the latest mark.
     pub fn mark(&self) -> Mark {
         self.mark.clone()
     }
@@ -181,8 +184,8 @@ impl Store {
         state::write_reserved(&self.path, &state, 0o600)
     }
 
-    /// Starts the thread that writes; `done` is called for a write that will be there after a crash, and stands for all before.
-    /// One that fails is tried again until it succeeds, or there is a later one.
+    /// Starts the writer thread. It calls `done` once a write is durable, which also covers all earlier writes. A failed write is
+    /// retried until it succeeds or is superseded.
     pub fn start(mut self, done: impl Fn(u64) + Send + 'static) -> io::Result<Writer> {
         let queue = Arc::new(Queue::default());
         let writer = Writer(Arc::clone(&queue));
@@ -224,7 +227,7 @@ impl Store {
     }
 }
 
-/// What is to be written. Of each only the latest is of use.
+/// The updates to write. Only the latest of each kind matters.
 #[derive(Debug, Default)]
 struct News {
     state: Option<(u64, Stored)>,
@@ -234,9 +237,9 @@ struct News {
 #[derive(Debug, Default)]
 struct Pending {
     news: News,
-    /// Why the last write failed: it is to be done again.
+    /// Why the last write failed. While this is set, the write is retried.
     trouble: Option<String>,
-    /// There will be no news any more.
+    /// Whether no further updates will arrive.
     ends: bool,
 }
 
@@ -251,7 +254,7 @@ impl Queue {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// None once all is written, and nothing more will come.
+    /// Waits for work. Returns `None` once everything is written and the writer has been dropped.
     fn next(&self) -> Option<News> {
         let is_idle = |pending: &Pending| {
             pending.news.state.is_none() && pending.news.mark.is_none() && pending.trouble.is_none()
@@ -272,31 +275,31 @@ impl Queue {
         }
     }
 
-    /// Before it is tried again. False at the end.
+    /// Waits before a retry. Returns false if the writer has been dropped.
     fn rest(&self, pause: Duration) -> bool {
         let waited = self.more.wait_timeout_while(self.pending(), pause, |pending| !pending.ends);
         !waited.unwrap_or_else(PoisonError::into_inner).0.ends
     }
 }
 
-/// The end of the thread that gives it what to write. It finishes what it has when this is dropped.
+/// The handle that passes updates to the writer thread. When it is dropped, the thread finishes its pending work and exits.
 #[derive(Debug)]
 pub(super) struct Writer(Arc<Queue>);
 
 impl Writer {
-    /// To be written in place of all before.
+    /// Queues a state that supersedes all earlier ones.
     pub fn put(&self, number: u64, stored: Stored) {
         self.0.pending().news.state = Some((number, stored));
         self.0.more.notify_one();
     }
 
-    /// To be written beside it.
+    /// Queues a mark to be written with the state.
     pub fn mark(&self, mark: Mark) {
         self.0.pending().news.mark = Some(mark);
         self.0.more.notify_one();
     }
 
-    /// Why nothing can be written now.
+    /// Returns the reason why writes are currently failing.
     pub fn trouble(&self) -> Option<String> {
         self.0.pending().trouble.clone()
     }
@@ -341,7 +344,7 @@ mod tests {
         assert!(Store::open(path.clone()).is_err());
     }
 
-    /// Two of three nodes with a quorum disk went on without the third, as the release before wrote it.
+    /// A file from the previous release. Two of three nodes with a quorum disk had continued without the third.
     const VERSION_0: &str = r#"{"life":1797856782,"epoch":4,"knowledge":[24,3,3,1,1,2,1,3,1,2,0,0,1,4,2,1,1,2,1,2,0,1,3,0,0,0,1,1,0,4,235,203,91,80,144,40,38,164,218,90,5,60,91,205,190,63],"views":[2,3,1,2,1,142,188,164,217,6,2,142,188,164,217,6,0,26,4,1,2,1,142,188,164,217,6,2,142,188,164,217,6,0,30]}"#;
 
     #[test]

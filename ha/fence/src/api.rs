@@ -1,4 +1,4 @@
-//! What passes between the machine and the node that drives it.
+//! The inputs and outputs of the fencing state machine.
 
 use std::time::Duration;
 
@@ -7,34 +7,34 @@ use base::{Epoch, Incarnation, Mono, NodeId};
 use ha_conf::Parameters;
 use serde::{Deserialize, Serialize};
 
-/// What every call gets from outside.
+/// The context that every call receives.
 #[derive(Clone, Copy, Debug)]
 pub struct Cx {
-    /// Now.
+    /// The current monotonic time.
     pub now: Mono,
-    /// Now by the calendar, seconds since 1970: for the history, nothing is decided by it.
+    /// The wall-clock time in seconds since 1970. It is used only for the history, never for decisions.
     pub unix: u64,
 }
 
-/// One of two nodes is alone at its start.
+/// The policy for a node of a two-node cluster that starts alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Alone {
-    /// Beyond `post_join_delay`, how long it waits before it turns the other one off; none: until that comes, or a person says that
-    /// it is off.
+    /// How long the node waits, in addition to `post_join_delay`, before it powers off its peer. With `None`, it waits until the
+    /// peer joins or an operator confirms that it is off.
     pub patience: Option<Duration>,
 }
 
-/// Why a node that is missing at a cluster's start may only be slower.
+/// Why a node that is missing at cluster startup may merely be slow to start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Slower {
-    /// Its machine answers.
+    /// Its host responds on the network.
     Boots,
-    /// It was stopped in order, or this node was.
+    /// Either that node or this one was shut down gracefully.
     Stopped,
 }
 
 impl Slower {
-    /// How long it is waited for beyond `post_join_delay`.
+    /// How long to wait for the node in addition to `post_join_delay`.
     pub(crate) fn patience(self) -> Duration {
         Duration::from_secs(if self == Slower::Boots { 20 } else { 60 })
     }
@@ -47,161 +47,161 @@ impl Slower {
     }
 }
 
-/// What a device is asked to do (the fence agents' API).
+/// The action requested from a fence device, as in the fence agent API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verb {
-    /// Make the node harmless.
+    /// Fence the node.
     Off,
-    /// Let it in again.
+    /// Unfence the node.
     On,
-    /// Off, then on; it succeeds where off did.
+    /// Off, then on. The action succeeds if the off step does.
     Reboot,
-    /// Does the device work?
+    /// Check that the device works.
     Status,
 }
 
-/// What the node does next.
+/// An action for the node to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Ask a device; `device_done` with the same id follows, however late.
+    /// Run a fence device. The node must eventually call `device_done` with the same ID, however late.
     Run {
-        /// Comes back. Grows.
+        /// The request ID, which increases with each request.
         id: u64,
         /// The device's name.
         device: String,
-        /// Its parameters: those of `fencedevices`, then those of the method. `agent` says what runs: `fence_plinth` is the
-        /// storage itself, `fence_scsi` persistent reservations, anything else a program.
+        /// The parameters from `fencedevices`, overridden by those from the method. `agent` selects the mechanism: `fence_plinth`
+        /// for Plinth storage, `fence_scsi` for persistent reservations, or else an external program.
         parameters: Parameters,
-        /// What to do.
+        /// The action to perform.
         verb: Verb,
-        /// About whom.
+        /// The target node.
         node: NodeId,
-        /// For the storage: it refuses each life of the node that came at this epoch or before ([`Output::Unfenced`] says
-        /// when a life came), for ever, and does nothing for a node that it refuses itself: that one learns so that it was
-        /// fenced, and gives up its state. A request that arrives late does not hurt a later life.
+        /// For storage fencing: the storage permanently refuses every incarnation of the node that joined at or before this epoch
+        /// (see [`Output::Unfenced`]), so a delayed request cannot harm a later one. The storage rejects requests from a node
+        /// that it has fenced. That node thereby learns that it was fenced, and discards its state.
         epoch: Epoch,
-        /// For the storage, too: later incarnations of the node are not meant, whatever epoch they name. None where the
-        /// victim's is not known: all are meant that came at `epoch` or before.
+        /// For storage fencing: later incarnations of the node are unaffected, whatever epoch they claim. If the victim's
+        /// incarnation is unknown, this is `None`, and all that joined at or before `epoch` are fenced.
         incarnation: Option<Incarnation>,
-        /// Power fencing: the node has to be off then. A device that only cuts it off from storage or network fails, and does
-        /// nothing. A node of a two-node cluster requests this if its peer may keep running services.
+        /// Whether the node must end up powered off. A device that only cuts off storage or the network then fails without doing
+        /// anything. A node of a two-node cluster requests this if its peer may still be running services.
         power: bool,
-        /// A longer time is a failure.
+        /// The timeout, after which the request counts as failed.
         limit: Duration,
     },
-    /// Broadcast to the group `fence`; each member hands it to [`crate::Fence::delivered`]. It must not be dropped: where the
-    /// group does not take it yet, it is kept and offered again, in order.
+    /// Broadcast to the group `fence`, whose members each pass the message to [`crate::Fence::delivered`]. It must not be
+    /// dropped: if the group cannot accept it yet, queue it and retry in order.
     Broadcast(Vec<u8>),
-    /// This life of the node, and all before it, can do nothing any more. On every member, once for a life.
+    /// This incarnation of the node and all earlier ones are fenced. Emitted on every member, once per incarnation.
     Fenced {
-        /// Who.
+        /// The fenced node.
         node: NodeId,
-        /// Which life; none where it was never seen since the cluster started.
+        /// The fenced incarnation, or `None` if the node has not been seen since the cluster started.
         incarnation: Option<Incarnation>,
-        /// When that life came ([`Output::Unfenced`] said it). A node that gave its state up lives on in the same
-        /// incarnation, but in another life.
+        /// The epoch at which it joined, as reported by [`Output::Unfenced`]. A node that discards its state rejoins with the
+        /// same incarnation number but a later epoch.
         epoch: Epoch,
     },
-    /// This node was fenced, and still runs: it gives up all that it does, and comes back without state.
+    /// This node was fenced but is still running. It must stop all activity and rejoin without state.
     Evicted,
-    /// The node may be used, from now on: it is let in by all devices that it needs. On every member.
+    /// The node is usable from now on, because all its unfence devices have admitted it. Emitted on every member.
     Unfenced {
-        /// Who.
+        /// The unfenced node.
         node: NodeId,
-        /// Which life.
+        /// The node's incarnation.
         incarnation: Incarnation,
-        /// When that life came: it names this epoch to the storage for as long as it lasts.
+        /// The epoch at which it joined. The node presents this epoch to storage until it leaves or is evicted.
         epoch: Epoch,
     },
-    /// After [`crate::Fence::leave`]: nobody fences this node when it goes now.
+    /// The reply to [`crate::Fence::leave`]: this node can now leave without being fenced.
     Released,
-    /// The end of a drill.
+    /// The results of a finished fence drill.
     Drilled(Vec<Check>),
-    /// A line for the log, in fenced's words (`fenced: ` is the program's name, and not in it).
+    /// A log line in fenced's wording, without the `fenced: ` prefix.
     Log(String),
 }
 
 /// A victim as `fence_tool` shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Victim {
-    /// Who.
+    /// The node to be fenced.
     pub node: NodeId,
-    /// What is being done or waited for, in words.
+    /// A description of what is being done or waited for.
     pub state: String,
-    /// How often a method failed.
+    /// The number of failed attempts.
     pub attempts: u32,
 }
 
-/// How a victim was, or was to be, proven harmless.
+/// How a victim was proven to be fenced, or how that was attempted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Proof {
-    /// The devices of a method.
+    /// By the devices of a fence method.
     Devices,
-    /// A person who says that it is off.
+    /// By an operator who confirmed that the node is off.
     Acknowledged,
-    /// The node itself: it is back without state, so that nothing of its earlier life runs.
+    /// By the node itself, which rejoined without state, so nothing of its earlier incarnation is running.
     Returned,
 }
 
-/// Something that was done.
+/// An entry in the fence history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Who.
+    /// The victim.
     pub node: NodeId,
-    /// Who did it, or heard the acknowledgement.
+    /// The node that fenced the victim or received the acknowledgement.
     pub master: NodeId,
-    /// Seconds since 1970, by that node's clock.
+    /// The time in seconds since 1970, by the master's clock.
     pub unix: u64,
-    /// What counts as the proof.
+    /// The kind of proof.
     pub proof: Proof,
-    /// By which node, method and devices, or by whose acknowledgement.
+    /// The node, method and devices that were used, or who acknowledged the fence.
     pub by: String,
-    /// Whether it worked.
+    /// Whether the attempt succeeded.
     pub success: bool,
-    /// Why not.
+    /// The reason for a failure.
     pub why: Option<String>,
-    /// How long it took, milliseconds.
+    /// The duration in milliseconds.
     pub took_ms: u64,
 }
 
-/// What a drill found out about one device of one node.
+/// A drill's result for one fence device of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
-    /// Whom the device would fence.
+    /// The node that the device would fence.
     pub node: NodeId,
-    /// In which method.
+    /// The method that contains the device.
     pub method: String,
-    /// Its name; empty where the node has none.
+    /// The device's name. Empty if the node has no device.
     pub device: String,
-    /// What is wrong, where something is.
+    /// The problem, if the check failed.
     pub problem: Option<String>,
-    /// How long it took to answer, milliseconds.
+    /// The response time in milliseconds.
     pub took_ms: u64,
 }
 
-/// Why something that was asked for by hand is not done.
+/// Why a manual request was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// This node does not know what goes on.
+    /// This node does not have the cluster's fencing state yet.
     #[error("this node is not in a quorate view yet: fencing runs only there")]
     NotThere,
-    /// Nobody fences it.
+    /// The node is not being fenced.
     #[error("{0} is not being fenced: there is nothing to acknowledge")]
     NoVictim(String),
-    /// It is not a member.
+    /// The node is not a member.
     #[error("{0} is not a member: nothing of it is left to fence")]
     NoMember(String),
-    /// It is in the view, but has not announced itself yet.
+    /// The node is in the view, but has not announced itself yet.
     #[error("cannot fence {0} while it is joining the cluster: try again in a moment")]
     Joining(String),
-    /// Fencing it would leave nobody.
+    /// No other member would be left to fence the node.
     #[error(
         "nobody would be left to fence {0}: another member has to be there that is not being fenced itself"
     )]
     NobodyLeft(String),
-    /// One is running.
+    /// A drill is already running.
     #[error("a drill is already running: wait for its end")]
     Drilling,
 }

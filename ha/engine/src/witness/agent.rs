@@ -1,4 +1,4 @@
-//! `fence_plinth`: storage servers close themselves to a node.
+//! The `fence_plinth` agent, which makes storage servers refuse a node.
 
 use std::time::{Duration, Instant};
 
@@ -9,14 +9,14 @@ use ha_witness::{Answer, INITIATOR_BYTES_MAX, INITIATORS_MAX, Request, Who};
 use super::client::{AskError, Channel};
 use crate::NotFenced;
 
-/// Storage servers of one device.
+/// The maximum number of storage servers in one fence device.
 const SERVERS_MAX: usize = 16;
-/// Of the time that is left, the server gets less: its answer has to arrive.
+/// The time that is deducted from the server's timeout, so that its reply can arrive.
 const WAY: Duration = Duration::from_millis(500);
-/// To connect and to see that the key fits.
+/// The timeout for connecting and authenticating.
 const GREETING: Duration = Duration::from_secs(5);
 
-/// The parts of a parameter that is a list.
+/// Splits a comma-separated parameter.
 fn list<'a>(run: &'a Run, name: &str, most: usize) -> Result<Vec<&'a str>, String> {
     let text = run.parameters.get(name).map_or("", String::as_str);
     let parts: Vec<&str> = text.split(',').map(str::trim).filter(|p| !p.is_empty()).collect();
@@ -26,10 +26,11 @@ fn list<'a>(run: &'a Run, name: &str, most: usize) -> Result<Vec<&'a str>, Strin
     Ok(parts)
 }
 
-/// Asks each storage server of the device; all of them have to confirm.
+/// Sends the request to each of the device's storage servers. All of them must confirm.
 ///
-/// They are asked in the order of cluster.conf, each after the one before has confirmed. Of two nodes that fence each other at a
-/// time, the first server decides, and the other one gets no further: the others never close themselves to both.
+/// The servers are contacted in the order of cluster.conf, each after the previous one has confirmed. If two nodes fence each
+/// other concurrently, the first server picks the winner and the loser gets no further, so the remaining servers never refuse
+/// both.
 pub fn fence_plinth(run: &Run, key: &ClusterKey) -> Result<(), NotFenced> {
     let until = Instant::now() + run.limit;
     let servers = list(run, "ipaddr", SERVERS_MAX)?;

@@ -1,4 +1,4 @@
-//! One connection of the server.
+//! A client connection to the witness server.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, TcpStream};
@@ -9,35 +9,35 @@ use ha_witness::channel::{Fault, Frames, Keys, Sealed, accept, first};
 use ha_witness::{Answer, Request};
 use reactor::SystemEntropy;
 
-/// From the first packet to the first request.
+/// The timeout from the first packet to the first request.
 const STRANGER_LIMIT: Duration = Duration::from_secs(5);
-/// Between two requests, and for an answer to be taken.
+/// The timeout between requests, and for the client to read a reply.
 const IDLE_LIMIT: Duration = Duration::from_secs(60);
-/// Bytes that are taken from one connection before others have their turn.
+/// The maximum number of bytes read from one connection before moving to the next.
 const PIECE: usize = 4096;
 
-/// See the module.
+/// The server's state for one connection.
 pub(super) struct Caller {
     pub socket: TcpStream,
     pub from: IpAddr,
-    /// It is closed then, unless something comes before.
+    /// The time at which the connection is closed unless a request arrives.
     pub deadline: Mono,
-    /// Its request is being worked on: nothing is read until then.
+    /// Whether a request is in progress. Nothing is read until it has finished.
     pub busy: bool,
-    /// It sealed a request with the keys of this connection.
+    /// Whether the client has authenticated by sending a request encrypted with this connection's keys.
     pub proven: bool,
     frames: Frames,
     sealed: Option<(String, Sealed)>,
     output: Vec<u8>,
 }
 
-/// What a connection is at after its turn.
+/// The result of processing a connection.
 pub(super) enum Turn {
-    /// It waits.
+    /// The connection is waiting for I/O.
     Waits,
-    /// It asks for something.
+    /// A request for the named cluster has arrived.
     Asks(String, Request),
-    /// It is over, and why where that is worth a line.
+    /// The connection has ended, with the reason if that is worth logging.
     Over(Option<Fault>),
 }
 
@@ -58,7 +58,7 @@ impl Caller {
         !self.output.is_empty()
     }
 
-    /// The socket is ready for something.
+    /// Handles a readiness event on the socket.
     pub fn turn(&mut self, keys: &Keys) -> Turn {
         if !self.flush() {
             return Turn::Over(None);
@@ -80,7 +80,7 @@ impl Caller {
                 Turn::Asks(cluster, request)
             }
             Err(fault) => {
-                // What the socket does not take now is lost: it is a hint for people.
+                // The error message is only a hint for administrators, so drop whatever the socket does not accept now.
                 self.output = fault.farewell().unwrap_or_default();
                 self.flush();
                 Turn::Over(Some(fault))
@@ -98,12 +98,12 @@ impl Caller {
         }
         let Some((cluster, sealed)) = &mut self.sealed else { return Ok(None) };
         let Some(message) = sealed.open(&mut self.frames)? else { return Ok(None) };
-        // Who asks waits for the answer before it asks again.
+        // A client must wait for the reply before it sends another request.
         let request = Request::decode(&message).filter(|_| self.frames.is_empty()).ok_or(Fault::Malformed)?;
         Ok(Some((cluster.clone(), request)))
     }
 
-    /// What it asked for is done.
+    /// Sends the reply to the current request.
     pub fn answer(&mut self, now: Mono, answer: &Answer) -> Turn {
         let Some((_, sealed)) = &mut self.sealed else { return Turn::Over(None) };
         match sealed.seal(&answer.encode()) {
@@ -114,7 +114,7 @@ impl Caller {
         if self.flush() { Turn::Waits } else { Turn::Over(None) }
     }
 
-    /// Sends what the socket takes. False where it is gone.
+    /// Sends as much as the socket accepts. Returns false if the connection is broken.
     fn flush(&mut self) -> bool {
         while !self.output.is_empty() {
             match self.socket.write(&self.output) {

@@ -1,4 +1,4 @@
-//! The client: a blocking connection with a limit for everything.
+//! The witness client: a blocking connection with a timeout on every operation.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -12,27 +12,27 @@ use reactor::SystemEntropy;
 use super::PORT;
 use crate::names;
 
-/// Bytes that are read at a time.
+/// The read buffer size.
 const PIECE: usize = 4096;
 
-/// Why a server did not answer.
+/// Why a request to a server failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AskError {
-    /// No such host, or no such port.
+    /// The host name or port is invalid or does not resolve.
     #[error("{0}: {1}")]
     Name(String, String),
-    /// Nobody is there.
+    /// The connection could not be established.
     #[error(
         "{0} does not answer: {1}; plinthd has to run there, with this cluster's key, and TCP port {2} has to be open"
     )]
     Unreachable(String, #[source] io::Error, u16),
-    /// It has no key, or another one.
+    /// The server has no key for the cluster, or a different one.
     #[error("{0}")]
     Key(String),
-    /// It answered, and then did not.
+    /// An established connection failed.
     #[error("{0}: the connection broke: {1}")]
     Broken(String, String),
-    /// The time is over.
+    /// The operation timed out.
     #[error("{0} did not answer in time")]
     Late(String),
 }
@@ -45,7 +45,7 @@ pub struct Channel {
     name: String,
 }
 
-/// What is left of a limit.
+/// Returns the time remaining until the deadline.
 fn left(until: Instant, name: &str) -> Result<Duration, AskError> {
     let left = until.saturating_duration_since(Instant::now());
     if left.is_zero() { Err(AskError::Late(name.to_owned())) } else { Ok(left) }
@@ -55,12 +55,12 @@ fn connect(server: &str, until: Instant) -> Result<TcpStream, AskError> {
     let wrong = || AskError::Name(server.to_owned(), "HOST, HOST:PORT or [IPV6]:PORT is right".into());
     let (host, port) = ha_conf::server(server).ok_or_else(wrong)?;
     let port = port.unwrap_or(PORT);
-    // Half of the time is left for the address that the name had before.
+    // Leave half of the time for connecting to the name's cached address.
     let all = names::find(host, port, left(until, server)? / 2);
     let all = all.map_err(|why| AskError::Name(server.to_owned(), why))?;
     let mut last = io::Error::other("the name has no address");
     for (n, address) in all.iter().enumerate() {
-        // Each of the addresses gets its part of the time.
+        // Divide the remaining time among the addresses.
         let part = left(until, server)? / u32::try_from(all.len() - n).unwrap_or(1);
         match TcpStream::connect_timeout(address, part) {
             Ok(socket) => return Ok(socket),
@@ -71,7 +71,7 @@ fn connect(server: &str, until: Instant) -> Result<TcpStream, AskError> {
 }
 
 impl Channel {
-    /// Connects, and sees that both ends have the key.
+    /// Connects, and verifies that both ends have the key.
     pub fn open(server: &str, cluster: &str, key: &ClusterKey, limit: Duration) -> Result<Channel, AskError> {
         let until = Instant::now() + limit;
         let mut socket = connect(server, until)?;
@@ -87,7 +87,7 @@ impl Channel {
         Ok(Channel { socket, frames, sealed, name: server.to_owned() })
     }
 
-    /// Asks, and waits for the answer. After an error the channel is of no use any more.
+    /// Sends a request and waits for the reply. After an error, the channel is unusable.
     pub fn ask(&mut self, request: &Request, limit: Duration) -> Result<Answer, AskError> {
         let until = Instant::now() + limit;
         let name = self.name.clone();
@@ -113,7 +113,7 @@ fn broken(name: &str, e: &io::Error) -> AskError {
     }
 }
 
-/// What `next` finds in what comes, whole.
+/// Reads from the socket until `next` extracts a complete message.
 fn receive(
     socket: &mut TcpStream,
     frames: &mut Frames,
@@ -136,7 +136,7 @@ fn receive(
     }
 }
 
-/// In words: what is wrong there, and what would be right.
+/// Converts a handshake fault to a message that states the problem and the remedy.
 fn explain(server: &str, cluster: &str, fault: &Fault) -> AskError {
     let copy = format!(
         "copy /etc/cluster/key of this node to /etc/cluster/keys/{cluster} there, and send its plinthd SIGHUP"

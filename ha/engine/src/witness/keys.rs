@@ -1,4 +1,4 @@
-//! The keys that a machine serves: of the clusters that it is a witness or storage for, and of its own.
+//! Loads the keys of the clusters that this host serves: those for which it is a witness or storage server, and its own.
 
 use std::io;
 use std::path::Path;
@@ -9,12 +9,12 @@ use ha_witness::channel::{Keys, NAME_BYTES_MAX};
 
 use crate::{CONFIGURATION, KEY, read_key};
 
-/// Keys of clusters that this machine is no node of: a file each, by the cluster's name.
+/// The directory for the keys of clusters that this host is not a node of. Each file is named after its cluster.
 pub const KEYS: &str = "/etc/cluster/keys";
-/// Clusters that one machine serves.
+/// The maximum number of clusters that one host serves.
 const CLUSTERS_MAX: usize = 256;
 
-/// Whether the files below `root` have any.
+/// Whether any cluster key is configured below `root`.
 pub fn is_configured(root: &Root) -> bool {
     let named = std::fs::read_dir(root.join(KEYS)).is_ok_and(|mut dir| dir.next().is_some());
     named || crate::is_configured(root)
@@ -29,7 +29,7 @@ fn key(path: &Path) -> Result<ClusterKey, String> {
     })
 }
 
-/// The cluster that this machine is a node of.
+/// Returns the name and key of the cluster that this host is a node of.
 fn own(root: &Root) -> Result<Option<(String, ClusterKey)>, String> {
     if !crate::is_configured(root) {
         return Ok(None);
@@ -43,7 +43,7 @@ fn own(root: &Root) -> Result<Option<(String, ClusterKey)>, String> {
     Ok(Some((conf.name, read_key(root).map_err(|e| e.to_string())?)))
 }
 
-/// All that there are, and what is wrong with the others.
+/// Returns all valid keys, and a message for each that could not be loaded.
 pub fn read(root: &Root) -> (Keys, Vec<String>) {
     let (mut keys, mut problems) = (Keys::new(), Vec::new());
     let dir = root.join(KEYS);

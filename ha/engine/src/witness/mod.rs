@@ -1,13 +1,13 @@
-//! Both ends of the channel to a witness (TCP, port 5406), whose machines are in ha/witness.
+//! The client and server for the witness protocol (TCP port 5406). Its state machines are in ha/witness.
 //!
-//! | part | what it is |
+//! | module | purpose |
 //! |---|---|
-//! | `server`, `caller` | the thread that serves, and its connections |
-//! | `service` | what is done for a request: the storage's admission, votes and their files |
+//! | `server`, `caller` | the server thread and its connections |
+//! | `service` | request handling: storage admission, votes and their files |
 //! | `vote_files` | where each cluster's state is stored |
-//! | `keys` | the clusters that a machine serves |
-//! | `client`, `agent` | the other end, and `fence_plinth` |
-//! | `vote` | a node's thread that asks for the vote, and renews it |
+//! | `keys` | the clusters that a host serves |
+//! | `client`, `agent` | the client, and `fence_plinth` |
+//! | `vote` | the thread with which a node requests and renews the vote |
 
 mod agent;
 mod caller;
@@ -24,7 +24,7 @@ pub use keys::{KEYS, is_configured, read as read_keys};
 pub use server::{Server, Status};
 pub use service::Admission;
 
-/// The port of the channel, beside corosync's 5405.
+/// The witness port, next to Corosync's 5405.
 pub const PORT: u16 = 5406;
-/// What a witness keeps for each cluster, below the root.
+/// The directory, below the root, in which a witness persists each cluster's state.
 pub const STATE: &str = "/var/lib/plinth/witness";

@@ -1,4 +1,4 @@
-//! The server: one thread that waits for nobody, and one for each request that may take long.
+//! The witness server: one non-blocking thread, and a worker thread for each request that may be slow.
 //!
 //! ```text
 //!   callers ◀─TCP─▶ ┌ "witness" thread ┐ ──fence, write──▶ a thread for each
@@ -6,9 +6,9 @@
 //!                   └───────────────────┘
 //! ```
 //!
-//! Who has no key gets a connection for some seconds and at most a handshake. There is room for so many of these; when it is
-//! full, the address that has most of them loses its oldest one, so that one machine cannot keep others out. Those who proved
-//! their key do not share that room.
+//! A client without a key gets a connection for a few seconds, and at most a handshake. The number of unauthenticated connections
+//! is limited. At the limit, the address with the most of them loses its oldest one, so that one host cannot lock out others.
+//! Authenticated connections have a separate limit.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -31,17 +31,17 @@ use super::service::{Admission, Service, Work};
 use crate::hurry;
 use crate::liveness::thread_probe;
 
-/// Connections that have not proven a key.
+/// The maximum number of unauthenticated connections.
 const STRANGERS_MAX: usize = 128;
-/// Connections that have: a few for each node of some clusters.
+/// The maximum number of authenticated connections: a few for each node of several clusters.
 const KNOWN_MAX: usize = 512;
-/// Requests that are worked on by threads at a time.
+/// The maximum number of concurrent worker threads.
 const JOBS_MAX: usize = 64;
-/// How long nobody is accepted after the system could not.
+/// How long to stop accepting connections after accept(2) has failed.
 const FULL: Duration = Duration::from_secs(1);
-/// Connections that are accepted before others have their turn.
+/// The maximum number of connections accepted in one loop iteration.
 const BATCH: usize = 16;
-/// Lines about callers that are refused, at most one in so long.
+/// The minimum interval between log messages about refused clients.
 const COMPLAINTS: Duration = Duration::from_secs(10);
 
 /// Refused callers cause the key files to be read again at most this often.
@@ -52,14 +52,14 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Reads the current keys. May block.
 type KeySource = Arc<dyn Fn() -> Keys + Send + Sync>;
 
-/// What a server is doing.
+/// The status of a witness server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// The clusters that it serves, and who has the vote of each.
+    /// The clusters that are served, each with the node that holds its vote.
     pub clusters: BTreeMap<String, Option<NodeId>>,
-    /// Requests that were answered.
+    /// The number of requests answered.
     pub requests: u64,
-    /// Connections that ended without a request in order.
+    /// The number of connections that were closed because of an invalid handshake or request.
     pub refused: u64,
 }
 
@@ -67,7 +67,7 @@ struct Shared {
     service: Service,
     keys: Mutex<Arc<Keys>>,
     key_source: OnceLock<KeySource>,
-    /// Answers from other threads, by the number of the connection.
+    /// Replies from worker threads, by connection number.
     done: Mutex<Vec<(u64, Answer)>>,
     wake: OwnedFd,
     ends: AtomicBool,
@@ -88,12 +88,12 @@ impl Shared {
     }
 
     fn wake(&self) {
-        // It fails only where the counter is full, and then it wakes anyway.
+        // The write fails only if the counter is full, in which case the thread wakes anyway.
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 }
 
-/// A server that runs; it ends when this is dropped.
+/// A running witness server, which stops when dropped.
 pub struct Server {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
@@ -101,7 +101,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Serves clusters by their `keys` at `address`. What has to outlive a restart is kept in the folder `state`.
+    /// Serves the clusters in `keys` at `address`. State that must survive a restart is persisted in the directory `state`.
     pub fn start(
         address: SocketAddr,
         keys: Keys,
@@ -142,18 +142,18 @@ impl Server {
         self.shared.key_source.get_or_init(|| Arc::new(source));
     }
 
-    /// Where it listens.
+    /// Returns the listening address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Serves these clusters from now on. Connections that are there go on, as long as their cluster has a key at all.
+    /// Replaces the set of served clusters. Existing connections continue as long as their cluster has any key.
     pub fn set_keys(&self, keys: Keys) {
         self.shared.service.serve(clock::now(), keys.keys());
         *lock(&self.shared.keys) = Arc::new(keys);
     }
 
-    /// What it is doing.
+    /// Returns the server's status.
     pub fn status(&self) -> Status {
         let served = Arc::clone(&lock(&self.shared.keys));
         let mut clusters = self.shared.service.holders(clock::now());
@@ -167,23 +167,23 @@ impl Drop for Server {
     fn drop(&mut self) {
         self.shared.ends.store(true, Ordering::Release);
         self.shared.wake();
-        // A panic of it was logged.
+        // Any panic in the thread has been logged.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }
 
-/// What the thread owns.
+/// The state of the server thread.
 struct Serving {
     shared: Arc<Shared>,
     listener: TcpListener,
     callers: BTreeMap<u64, Caller>,
-    /// The number of the last connection.
+    /// The number given to the most recent connection.
     last: u64,
     working: usize,
     complained: Option<Mono>,
     /// The last thread that read the keys again, and when it started.
     key_reload: Option<(JoinHandle<()>, Mono)>,
-    /// The system has no descriptor for another connection; it is asked again then.
+    /// After the system has run out of descriptors, the time at which to try accepting again.
     full_until: Option<Mono>,
 }
 
@@ -205,7 +205,7 @@ impl Serving {
             self.tell(now);
             for (number, gone) in ready {
                 let Some(caller) = self.callers.get_mut(&number) else { continue };
-                // Nobody waits for the answer any more.
+                // The client has hung up and no longer waits for its reply.
                 let gone = gone && !caller.wants_to_read();
                 let turn = if gone { Turn::Over(None) } else { caller.turn(&keys) };
                 self.follow(now, number, turn);
@@ -215,7 +215,7 @@ impl Serving {
         }
     }
 
-    /// Until something comes; gives the connections that are ready, and whether they are gone.
+    /// Sleeps until there is an event. Returns the ready connections, and whether each has hung up.
     fn sleep(&self) -> io::Result<Vec<(u64, bool)>> {
         let mut numbers = Vec::with_capacity(self.callers.len());
         let mut all = vec![
@@ -248,9 +248,9 @@ impl Serving {
         Ok(ready.map(|(fd, number)| (number, fd.revents().intersects(gone))).collect())
     }
 
-    /// Answers of other threads.
+    /// Sends the replies that worker threads have produced.
     fn tell(&mut self, now: Mono) {
-        // Nothing there is no error.
+        // An empty counter is not an error.
         let _ = rustix::io::read(&self.shared.wake, &mut [0; 8]);
         let done = std::mem::take(&mut *lock(&self.shared.done));
         for (number, answer) in done {
@@ -341,7 +341,7 @@ impl Serving {
             let (socket, from) = match self.listener.accept() {
                 Ok(new) => new,
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => return,
-                // It was gone again.
+                // The client has already disconnected.
                 Err(e) if e.kind() == io::ErrorKind::ConnectionAborted => continue,
                 Err(e) => {
                     tracing::error!("witness: no connection is accepted for a while: {e}");
@@ -357,7 +357,7 @@ impl Serving {
         }
     }
 
-    /// For one more.
+    /// Closes connections as needed to stay within the limits after one more is accepted.
     fn make_room(&mut self) {
         let mut strangers: BTreeMap<IpAddr, Vec<u64>> = BTreeMap::new();
         for (&number, caller) in self.callers.iter().filter(|(_, c)| !c.proven) {

@@ -1,4 +1,4 @@
-//! What is done for a node that proved its cluster's key.
+//! Handles requests from nodes that have authenticated with their cluster's key.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,30 +14,31 @@ use ha_witness::{Answer, Claim, Request};
 use super::vote_files;
 use crate::hurry;
 
-/// The storage may take so long to close, whatever is asked for.
+/// The cap on a fence request's timeout, regardless of what the client asks for.
 const FENCE_LIMIT: Duration = Duration::from_secs(60);
 
-/// The storage of this machine, as far as it can refuse nodes. All calls may wait; they come from threads of their own.
+/// The interface through which this host's storage refuses nodes. All methods may block, because they are called on worker
+/// threads.
 pub trait Admission: Send + Sync {
-    /// Refuses `last` and all lives before it, for ever, and the initiators of these names that do not say whose they are. `Ok`
-    /// only when nothing of them is in flight any more.
+    /// Permanently refuses `last` and all earlier incarnations, as well as the named initiators if they do not identify their
+    /// node. Returns `Ok` only once none of their I/O is in flight.
     fn close(&self, last: &Life, initiators: &[String], limit: Duration) -> Result<(), String>;
-    /// The node is in its cluster again, in the life `back`: its initiators are let in.
+    /// Readmits the node's initiators, because it has rejoined its cluster as incarnation `back`.
     fn open(&self, back: &Life) -> Result<(), String>;
-    /// Why that life is refused, where it is.
+    /// Returns the reason if this incarnation is refused.
     fn is_closed(&self, life: &Life) -> Option<String>;
-    /// Whether there is storage that could be closed.
+    /// Checks that there is storage on which a node could be fenced.
     fn check(&self) -> Result<(), String>;
 }
 
-/// What follows from a request.
+/// The result of handling a request.
 pub(super) enum Work {
     Now(Answer),
-    /// It may wait for a disk: on another thread.
+    /// Work that may wait for a disk, and so runs on a worker thread.
     Later(Box<dyn FnOnce() -> Answer + Send>),
 }
 
-/// See the module.
+/// The request handler for fencing and votes.
 pub(super) struct Service {
     admission: Arc<dyn Admission>,
     fenced: Arc<Mutex<Fenced>>,
@@ -50,12 +51,12 @@ impl Service {
         Service { admission, fenced: Arc::default(), votes: Arc::new(votes) }
     }
 
-    /// Clusters that are served; what was kept for them is read.
+    /// Starts serving these clusters, and loads their persisted state.
     pub fn serve<'a>(&self, now: Mono, clusters: impl Iterator<Item = &'a String>) {
         self.votes.load(now, clusters);
     }
 
-    /// Who has the vote of each cluster.
+    /// Returns the node that holds each cluster's vote.
     pub fn holders(&self, now: Mono) -> BTreeMap<String, Option<NodeId>> {
         let leases = lock(&self.votes.leases);
         leases.iter().map(|(name, l)| (name.clone(), l.as_ref().ok().and_then(|l| l.holder(now)))).collect()
@@ -101,7 +102,7 @@ fn fence(
         return refused(why);
     }
     {
-        // Nothing that may wait: who asks for votes looks here, too.
+        // Do not block while holding this lock, because vote requests take it too.
         let mut fenced = lock(fenced);
         if let Some(why) = fenced.refusal(by) {
             return refused(why);
@@ -130,7 +131,7 @@ fn fence(
 /// The votes of all clusters, and their files.
 struct Votes {
     dir: PathBuf,
-    /// Or why there is none.
+    /// Each cluster's lease, or the reason why it could not be loaded.
     leases: Mutex<BTreeMap<String, Result<Lease, String>>>,
     /// Held while a file is written.
     writing: Mutex<()>,
@@ -139,7 +140,7 @@ struct Votes {
 impl Votes {
     fn load<'a>(&self, now: Mono, clusters: impl Iterator<Item = &'a String>) {
         for name in clusters {
-            // A lease that runs knows more than its file.
+            // A loaded lease is more current than its file.
             if matches!(lock(&self.leases).get(name), Some(Ok(_))) {
                 continue;
             }
@@ -164,7 +165,7 @@ impl Votes {
         let answer = self.with(cluster, |lease| match lease.claim(now, claim) {
             Ok(first) => {
                 writes = first;
-                // A holder knows it already.
+                // The current holder already has the record.
                 let memory = if claim.holds { Vec::new() } else { lease.kept().memory.clone() };
                 Answer::Yours { memory }
             }
@@ -188,7 +189,7 @@ impl Votes {
         if answer == Answer::Done { self.written(cluster, answer) } else { Work::Now(answer) }
     }
 
-    /// `answer` once everything up to now is on the disk.
+    /// Returns work that persists the current state and then replies with `answer`.
     fn written(self: &Arc<Self>, cluster: &str, answer: Answer) -> Work {
         let (votes, cluster) = (Arc::clone(self), cluster.to_owned());
         Work::Later(Box::new(move || {

@@ -1,4 +1,4 @@
-//! The vote of a witness: asks for it, renews it, and gives it back.
+//! Requests, renews and releases a witness's vote.
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -18,19 +18,19 @@ use crate::driver::{Driver, Inbox};
 use crate::hurry;
 use crate::liveness::{Liveness, thread_probe};
 
-/// To connect, and to see that the key fits.
+/// The timeout for connecting and authenticating.
 const GREETING: Duration = Duration::from_secs(2);
-/// To give the vote back at the end.
+/// The timeout for releasing the vote.
 const FAREWELL: Duration = Duration::from_secs(1);
-/// The node's thread waits for that, and others are to hear of it meanwhile.
+/// How long `stop` waits. It is short because the cluster thread is blocked and must keep sending heartbeats.
 const STOP: Duration = Duration::from_millis(100);
-/// Of a request that waits for the witness's disk.
+/// The timeout for a request that waits for the witness's disk.
 const WRITTEN: Duration = Duration::from_secs(2);
 
-/// Each request has a shorter timeout, so the thread itself is stuck after this.
+/// Each request has a shorter timeout, so the thread itself is stuck if an iteration takes this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What the node's thread wants, and what the witness's thread tells.
+/// The cluster thread's requests, and the witness thread's status.
 struct Post {
     side: Option<Side>,
     life: Life,
@@ -51,7 +51,7 @@ impl Shared {
     }
 }
 
-/// See the module.
+/// The cluster thread's handle to the thread that holds the witness's vote.
 pub(crate) struct Witness {
     server: String,
     shared: Arc<Shared>,
@@ -102,7 +102,7 @@ impl QuorumDevice for Witness {
         self.tell(|post| post.remember = Some((number, memory)));
     }
 
-    /// A lease ends by itself, soon enough.
+    /// Does nothing, because the fenced node's lease expires soon enough.
     fn fenced(&self, _: NodeId, _: Option<Incarnation>) {}
 
     fn status(&self) -> QuorumDisk {
@@ -117,12 +117,12 @@ impl QuorumDevice for Witness {
 
     fn stop(self: Box<Self>) {
         self.tell(|post| post.stops = true);
-        // It may be at a question still, and goes on for a moment, or the lease runs out.
+        // The thread may still be in a request. It then finishes shortly, or the lease expires.
         let _ = self.ended.recv_timeout(STOP);
     }
 }
 
-/// What the thread owns.
+/// The state of the thread that requests the vote.
 struct Asker {
     server: String,
     cluster: String,
@@ -132,9 +132,9 @@ struct Asker {
     shared: Arc<Shared>,
     inbox: Arc<Inbox>,
     liveness: Arc<Liveness>,
-    /// The vote is not being renewed, because this node is unhealthy.
+    /// Whether renewal of the vote is suspended because this node is unhealthy.
     is_withheld: bool,
-    /// What was logged last.
+    /// The last error that was logged.
     trouble: Option<String>,
 }
 
@@ -156,11 +156,11 @@ impl Asker {
         if self.holder.holds(clock::now()) {
             self.give_back();
         }
-        // Who waited may have given up.
+        // The caller may have timed out.
         let _ = end.send(());
     }
 
-    /// Waits for something to do. False at the end.
+    /// Waits until there is work. Returns false when the thread should exit.
     fn listen(&mut self) -> bool {
         let shared = Arc::clone(&self.shared);
         let mut post = shared.post();
@@ -189,29 +189,30 @@ impl Asker {
         Who::from(&self.shared.post().life)
     }
 
-    /// Does something on the node's thread.
+    /// Runs `work` on the cluster thread.
     fn put(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
         let shared = Arc::clone(&self.shared);
         self.inbox.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
-            // The node may have another device by now.
+            // The node may be using another device by now.
             if !shared.post().stops {
                 work(&mut driver.node, cx);
             }
         }));
     }
 
-    /// The same, and waits for it. A node that has ended does nothing any more, which is as good.
+    /// Runs `work` on the cluster thread and waits for it. If the node has stopped, it is inactive anyway, which serves the same
+    /// purpose.
     fn put_and_wait(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
         let (tell, told) = sync_channel(1);
         self.put(move |node, cx| {
             work(node, cx);
-            // It is waited for below.
+            // The receiver waits below.
             let _ = tell.send(());
         });
         let _ = told.recv();
     }
 
-    /// The channel that is there, or another one.
+    /// Returns the open channel, connecting if necessary.
     fn channel(&mut self) -> Result<&mut Channel, AskError> {
         if self.channel.is_none() {
             self.channel = Some(Channel::open(&self.server, &self.cluster, &self.key, GREETING)?);
@@ -219,13 +220,14 @@ impl Asker {
         self.channel.as_mut().ok_or_else(|| AskError::Late(self.server.clone()))
     }
 
-    /// Asks once. With it, whether this node had the vote.
+    /// Sends one vote request. Returns whether this node claimed to hold the vote, and the reply.
     fn question(&mut self) -> Result<(bool, Answer), AskError> {
         self.channel()?;
         if let Some(until) = self.holder.shorten(clock::now()) {
             self.put_and_wait(move |node, cx| node.set_device(cx, Some(until)));
         }
-        // After the handshake: a witness that restarted may only believe what is true while it runs.
+        // Build the claim after the handshake, because a restarted witness may trust only a claim that was true while it was
+        // running.
         let by = self.life();
         let claim = self.holder.claim(clock::now(), by);
         let patience = self.holder.patience();
@@ -251,7 +253,7 @@ impl Asker {
         let kept = self.channel.is_some();
         let mut result = self.question();
         if kept && matches!(result, Err(AskError::Broken(..))) {
-            // The witness closed it long ago, or has restarted.
+            // The witness has closed the idle connection, or has restarted.
             self.channel = None;
             result = self.question();
         }
@@ -289,7 +291,7 @@ impl Asker {
         }
     }
 
-    /// Has the node's newest words kept, while it has the vote.
+    /// Asks the witness to persist the node's latest record, if this node holds the vote.
     fn remember(&mut self) {
         if !self.holder.holds(clock::now()) {
             return;
@@ -298,7 +300,7 @@ impl Asker {
         let request = Request::Remember { by: self.life(), number: clock::now().as_nanos(), memory };
         match self.channel().and_then(|c| c.ask(&request, WRITTEN)) {
             Ok(Answer::Done) => self.put(move |node, cx| node.remembered(cx, number)),
-            // The node asks again in the next view that needs it.
+            // The node repeats the request in the next view that needs it.
             Ok(Answer::Taken { .. }) => {}
             Ok(Answer::Failed(why)) => self.failed(&why),
             Ok(_) => self.failed("an answer to another question"),
@@ -328,7 +330,7 @@ impl Asker {
         (post.online, post.state) = (false, why.to_owned());
     }
 
-    /// The node stops first, then the witness hears of it.
+    /// Releases the vote. The node stops using it before the witness is told.
     fn let_go(&mut self, why: &str) {
         self.put_and_wait(|node, cx| node.set_device(cx, None));
         tracing::info!("witness {}: its vote is given back: {why}", self.server);
@@ -341,7 +343,7 @@ impl Asker {
     fn give_back(&mut self) {
         let request = Request::LetGo { by: self.life(), number: clock::now().as_nanos() };
         if self.channel().and_then(|c| c.ask(&request, FAREWELL)).is_err() {
-            // Where the witness did not hear of that, the lease runs out.
+            // If the witness did not receive the release, the lease expires instead.
             self.channel = None;
         }
     }

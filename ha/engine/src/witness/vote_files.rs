@@ -1,7 +1,8 @@
-//! Where a witness stores what it remembers of each cluster.
+//! The files in which a witness persists each cluster's state.
 //!
-//! A state file has companions such as `NAME.spare` and `NAME.new`, which could be the file of another cluster. So a cluster with a
-//! dot in its name gets its own directory. Earlier releases stored all clusters side by side; their files are copied when first read.
+//! A state file has companions such as `NAME.spare` and `NAME.new`, whose names could collide with another cluster's file. A
+//! cluster with a dot in its name therefore gets its own directory. Earlier releases stored all clusters side by side; their
+//! files are copied when first read.
 
 use std::path::{Path, PathBuf};
 
@@ -25,7 +26,7 @@ fn is_companion(dir: &Path, cluster: &str) -> bool {
     dir.join(owner).is_file() && !dir.join(format!("{cluster}.spare")).exists()
 }
 
-/// What was stored for `cluster`; the default if nothing was.
+/// Reads the stored state of `cluster`, or returns the default if there is none.
 pub(super) fn read(dir: &Path, cluster: &str) -> Result<Kept, String> {
     let hint =
         "the witness gives no vote without it; where all nodes of the cluster are off, it can be deleted";
@@ -36,7 +37,7 @@ pub(super) fn read(dir: &Path, cluster: &str) -> Result<Kept, String> {
     }
     match read(&dir.join(cluster)) {
         Ok(Some(kept)) => {
-            // Now, before another cluster overwrites it. The vote works without the copy until its next write.
+            // Copy it now, before another cluster overwrites it. If that fails, the vote still works until its next write.
             if let Err(e) = write(dir, cluster, &kept) {
                 tracing::error!("witness: cannot move the state of cluster {cluster}: {e}");
             }
