@@ -1,4 +1,4 @@
-//! What the member does that carries fencing out, and each node for itself when it is let in.
+//! The work of the member that fences a victim (its carrier), and of each node that unfences itself.
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use crate::plan::{self, Way};
 use crate::state::{Cause, Life, Target, Word};
 use crate::{Alone, Cx, Fence, Output, Proof, Record, Standing, Verb};
 
-/// Devices that were given up and may still answer; the oldest is forgotten beyond.
+/// The maximum number of abandoned device requests whose late result is still awaited. The oldest is dropped first.
 const LATE_MAX: usize = 64;
-/// Of a device's words.
+/// The maximum length of a device's error message.
 const WHY_CHARS_MAX: usize = 300;
 
 impl Fence {
-    /// What the lowest member says for all.
+    /// Sends the broadcasts that the lowest eligible member makes on behalf of all.
     pub(crate) fn lead(&mut self, cx: Cx) {
         let (Some(shared), Some(view)) = (&self.shared, &self.view) else { return };
         let able = shared.able(view);
@@ -62,7 +62,7 @@ impl Fence {
         }
     }
 
-    /// In a fence race, who was lost and had not said hello yet.
+    /// In a fence race, returns the nodes that were lost before they had sent their hello.
     fn strangers(&self) -> Vec<(NodeId, Life, bool)> {
         let (Some(race), Some(shared), Some(view)) = (&self.race, &self.shared, &self.view) else {
             return Vec::new();
@@ -77,13 +77,13 @@ impl Fence {
         left.map(|&(id, incarnation)| (id, Life { incarnation, since }, false)).collect()
     }
 
-    /// Until when nodes may come that were not there at the start.
+    /// Returns the deadline for nodes that were absent at cluster startup to join.
     fn screening(&self) -> Mono {
         let is_seen = |id| self.shared.as_ref().is_some_and(|s| s.seen.contains(id));
         let all_here =
             self.conf.nodes.iter().all(|n| is_seen(&n.id) || self.confirmed_off.contains_key(&n.id));
         let delay = self.conf.fence_daemon.post_join_delay;
-        // Somebody may want to say of a node that it is off, though nobody fences it.
+        // An operator may want to confirm that a node is off, even though no member will fence it.
         let waits_for_ever = self.alone.is_some() && delay == FenceDaemon::FOREVER;
         if all_here || self.conf.fence_daemon.clean_start || waits_for_ever {
             return self.synced;
@@ -91,12 +91,12 @@ impl Fence {
         self.synced + Duration::from_secs(delay.into())
     }
 
-    /// The proof is on its way to everybody.
+    /// Whether this node's broadcast that `node` is fenced is still in flight.
     fn is_proven(&self, node: NodeId) -> bool {
         self.flight.iter().any(|w| matches!(w, Word::Done { record, .. } if record.node == node))
     }
 
-    /// Begins and drops jobs, as what is known now asks for.
+    /// Starts and drops jobs to match the shared state.
     pub(crate) fn reconcile(&mut self, cx: Cx) {
         let Some(shared) = &self.shared else { return };
         let (members, victims, asleep) =
@@ -117,7 +117,7 @@ impl Fence {
                 Some(v) if own(v) && job.proven => !job.undone && v.life <= job.life,
                 Some(v) if own(v) => job.is_touching() || job.back == v.back,
                 Some(_) => false,
-                // Only what turns it on again is left.
+                // Only the steps that power the node on again remain.
                 None if !job.proven && job.is_touching() => job.undo(cx.now),
                 None => job.proven,
             };
@@ -137,13 +137,14 @@ impl Fence {
             }
         }
         self.mind_off(cx);
-        // Nobody begins to use anything while it only fences.
+        // A node does not start using storage while it is only running a fence race.
         if let Some(known) = unfences.filter(|known| known.synced && !self.is_in_race()) {
             self.unfence(cx, known.life);
         }
     }
 
-    /// Whoever fences a victim may do so without its power; what is off then, and was turned off here, comes on again.
+    /// Reports the nodes that this node powered off and that nobody is powering on again. The victim may have been fenced in the
+    /// end by a method that does not control power.
     fn mind_off(&mut self, cx: Cx) {
         let Some(shared) = &self.shared else { return };
         let busy = |node: &NodeId| {
@@ -173,7 +174,7 @@ impl Fence {
         }
         let patience = self.alone.map(|alone| self.patience(alone));
         if patience.is_some() {
-            // The other one of two may be quorate until it is off.
+            // The peer in a two-node cluster may be quorate until it is powered off.
             let unfence = self.conf.node(node).map(|n| n.unfence.as_slice()).unwrap_or_default();
             ways.retain(|way| patience.flatten().is_some() && way.turns_off(unfence));
         }
@@ -220,13 +221,13 @@ impl Fence {
         self.jobs.insert(node, FenceJob::new(victim.life, victim.back, ways, rounds, stage));
     }
 
-    /// How long a node that starts alone waits for the other one beyond `post_join_delay`.
+    /// Returns how long a node that starts alone waits for its peer in addition to `post_join_delay`.
     fn patience(&self, alone: Alone) -> Option<Duration> {
         let daemon = self.conf.fence_daemon;
         alone.patience.filter(|_| !daemon.clean_start && daemon.post_join_delay != FenceDaemon::FOREVER)
     }
 
-    /// Before a node is fenced that was not there at the start, and has been a victim `since` then.
+    /// Returns the pause before fencing a node that was absent at startup and became a victim at `since`.
     fn wait_for_slower(&mut self, cx: Cx, node: NodeId, since: Mono, is_back: bool) -> Stage {
         let waits = !is_back && self.conf.fence_daemon.post_join_delay > 0;
         let Some(&slower) = self.slower.get(&node).filter(|why| waits && since + why.patience() > cx.now)
@@ -240,13 +241,13 @@ impl Fence {
         Stage::Pause(since + slower.patience(), Pause::PostJoin)
     }
 
-    /// Others came back, and this one may be about to.
+    /// Returns the deadline for `node` to rejoin, if other nodes have just returned and it may follow.
     fn may_come_until(&self, node: NodeId) -> Option<Mono> {
         let (since, _) = self.awaited.as_ref().filter(|(_, missing)| missing.contains(&node))?;
         Some(*since + Duration::from_secs(self.conf.fence_daemon.post_join_delay.into()))
     }
 
-    /// Turns a harmless node on again: what another one left undone, or what there was no quorum for.
+    /// Powers a fenced node on again, if another member left that unfinished or there was no quorum to do it.
     fn wake(&mut self, cx: Cx, node: NodeId, method: &str) {
         let way = plan::fencing(&self.conf, node, false).into_iter().find(|w| w.name == method);
         match way.filter(|w| w.proof < w.steps.len()) {
@@ -267,10 +268,10 @@ impl Fence {
         Record { node, master: self.me, unix: cx.unix, proof, by, success: true, why: None, took_ms }
     }
 
-    /// Does the next thing of a job, where its time has come.
+    /// Runs a job's next step, if it is due.
     pub(crate) fn advance(&mut self, cx: Cx, node: NodeId) {
         let now = cx.now;
-        // Each turn begins a method, ends a delay, or finds a method that cannot work: there are no more of them.
+        // The loop is bounded, because each iteration starts a method, ends a delay, or skips a method that cannot work.
         while let Some(job) = self.jobs.get_mut(&node) {
             match job.stage {
                 Stage::Pause(until, _) if now < until => return,
@@ -324,12 +325,12 @@ impl Fence {
         }
     }
 
-    /// Until when a device may still turn the node off that was asked before.
+    /// Returns the time until which an earlier device request may still power off the node.
     fn called(&self, cx: Cx, node: NodeId) -> Option<Mono> {
         self.calls.values().filter(|c| c.node == node && cx.now < c.until).map(|c| c.until).max()
     }
 
-    /// A victim is in the view again, and is about to say in which life: it is not shot for that.
+    /// Whether a victim is back in the view but has not announced its incarnation yet. It is not fenced in the meantime.
     fn is_returning(&self, node: NodeId) -> bool {
         let (Some(shared), Some(view)) = (&self.shared, &self.view) else { return true };
         view.active_members().any(|m| m.id == node) && !shared.is_here(view, node)
@@ -391,10 +392,12 @@ impl Fence {
         self.outputs.push_back(run);
     }
 
-    /// Like a failure in [`Fence::device_done`], if the storage server could not be reached and this node uses no iSCSI disk.
+    /// Like a failure in [`Fence::device_done`], for the case that the storage server is unreachable and this node uses no iSCSI
+    /// disk.
     ///
-    /// If the victim is back, the storage is only asked to discard old writes that are still in flight. If that storage is just the
-    /// witness of two nodes, no such write can interfere with a takeover, and the return is proof enough, as with power fencing.
+    /// If the victim has rejoined, the storage is only asked to discard its old writes that are still in flight. If that storage
+    /// is just the witness of two nodes, no such write can interfere with a takeover, and the victim's return is proof enough, as
+    /// with power fencing.
     pub fn unused_storage_unreachable(&mut self, cx: Cx, id: u64, why: String) {
         let is_moot = |(node, job): &(&NodeId, &FenceJob)| {
             let victim = self.shared.as_ref().and_then(|shared| shared.victims.get(node));
@@ -411,8 +414,8 @@ impl Fence {
         self.device_done(cx, id, Err(why));
     }
 
-    /// The end of an [`Output::Run`]. `Ok` only where the device said so: a program that was ended because it took too long
-    /// has failed.
+    /// Reports the result of an [`Output::Run`]. Pass `Ok` only if the device reported success. An agent that was killed after a
+    /// timeout has failed.
     pub fn device_done(&mut self, cx: Cx, id: u64, result: Result<(), String>) {
         self.offline_device_done(cx, id, &result);
         if let Some(call) = self.calls.remove(&id) {
@@ -441,7 +444,7 @@ impl Fence {
         self.work(cx);
     }
 
-    /// A person has said that it is off, and may be working at it: nothing turns it on.
+    /// Cancels all attempts to power the node on, because an operator has confirmed that it is off and may be working on it.
     pub(crate) fn leave_off(&mut self, node: NodeId) {
         self.jobs.remove(&node);
         self.off.retain(|(off, _)| *off != node);
@@ -450,7 +453,7 @@ impl Fence {
         late.filter(|l| l.node == node).for_each(|late| late.wake = None);
     }
 
-    /// A switch has done it, or may have.
+    /// Records that a power switch has turned the node off, or may have.
     fn turned_off(&mut self, call: Call) {
         self.off.extend(call.wake.map(|method| (call.node, method)));
     }
@@ -461,7 +464,8 @@ impl Fence {
         }
     }
 
-    /// What came late is told once no switch is about to turn the node off: it would come back, and be let in, before that.
+    /// Reports a late success, but only once no switch can still power off the node. Otherwise the node could rejoin and be
+    /// admitted before that happens.
     fn came_late(&mut self, cx: Cx, late: &Late) {
         if self.called(cx, late.node).is_some() {
             self.proofs.insert(late.node, late.clone());
@@ -492,7 +496,7 @@ impl Fence {
         self.say(Word::Done { life, record, wake });
     }
 
-    /// Which node, method and devices a job is at.
+    /// Describes the fencing node, and the job's current method and devices.
     pub(crate) fn by(&self, node: NodeId) -> String {
         let way = self.jobs.get(&node).and_then(FenceJob::current);
         way.map(|w| format!("{}, {} ({})", self.name(self.me), w.name, w.devices())).unwrap_or_default()
@@ -505,7 +509,7 @@ impl Fence {
         let device = job.next_step().map(|s| format!("{}: ", s.device)).unwrap_or_default();
         let why: String = format!("{device}{why}").chars().take(WHY_CHARS_MAX).collect();
         if job.proven {
-            // It is harmless, and stays off: that is for a person to look at.
+            // The node is fenced but stays off, which an operator has to investigate.
             let stays_off = job.next_step().is_some_and(|s| s.verb == Verb::On);
             job.succeed(cx.now);
             if stays_off {
@@ -535,7 +539,7 @@ impl Fence {
         self.say(Word::Failed { life, record });
     }
 
-    /// Gives up devices that took too long: that is a failure, whatever they do.
+    /// Times out overdue device requests. A timeout is a failure, whatever the device does later.
     pub(crate) fn expire(&mut self, cx: Cx) {
         let over: Vec<u64> =
             self.calls.iter().filter(|(_, c)| c.until <= cx.now).map(|(&id, _)| id).collect();
@@ -567,7 +571,7 @@ impl Fence {
         }
     }
 
-    /// There is no quorum any more: what runs may work or not, and counts as unknown until it says so.
+    /// Abandons the jobs after loss of quorum. The outcome of a running request is unknown until it reports.
     pub(crate) fn abandon(&mut self, cx: Cx) {
         for node in self.jobs.keys().copied().collect::<Vec<_>>() {
             self.keep_late(node);
@@ -581,7 +585,7 @@ impl Fence {
         });
     }
 
-    /// When [`Fence::tick`] is wanted at the latest.
+    /// Returns the latest time at which [`Fence::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
         let flows = self.flows();
         let jobs = self.jobs.values().map(|job| match job.stage {

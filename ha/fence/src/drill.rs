@@ -1,5 +1,5 @@
-//! A drill: every device of every node is asked for its status, by the node where it was asked for. Nobody is hurt, and no
-//! quorum is needed.
+//! The fence drill: the node that received the request checks the status of every node's fence devices. A drill fences nobody and
+//! needs no quorum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use base::{Mono, NodeId};
 use crate::plan::{self, Question};
 use crate::{Check, Cx, Fence, Output, Refusal, Verb};
 
-/// Agents that run at a time: each is a program, and the machine has more to do.
+/// The maximum number of concurrent agents. Each is a process, and the host has other work.
 const ASKED_MAX: usize = 4;
 
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub(crate) struct Drill {
 }
 
 impl Fence {
-    /// Begins a drill; [`Output::Drilled`] is its end.
+    /// Starts a drill, which ends with [`Output::Drilled`].
     pub fn drill(&mut self, cx: Cx) -> Result<(), Refusal> {
         if self.drill.is_some() {
             return Err(Refusal::Drilling);
@@ -40,12 +40,12 @@ impl Fence {
         Ok(())
     }
 
-    /// While a drill runs: how many of its questions are answered, and how many there are.
+    /// Returns the numbers of finished and total checks, if a drill is running.
     pub fn drilling(&self) -> Option<(usize, usize)> {
         self.drill.as_ref().map(|d| (d.found.len(), d.found.len() + d.asked.len() + d.waiting.len()))
     }
 
-    /// Asks those that are free: a power switch talks to one at a time.
+    /// Starts the checks whose device is idle, because a power switch accepts only one session at a time.
     pub(crate) fn go_on_drilling(&mut self, cx: Cx) {
         let Some(mut drill) = self.drill.take() else { return };
         let late = drill.asked.iter().filter(|(_, a)| a.since + a.limit <= cx.now);

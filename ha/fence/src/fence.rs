@@ -1,4 +1,4 @@
-//! The machine: what comes in, and how a node comes to know what the others know. What it does for others is in
+//! The fencing state machine: its inputs, and how a node obtains the shared state. The execution of fencing is in
 //! [`crate::carry`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -13,83 +13,85 @@ use crate::state::{Event, Hello, Life, Shared, Word};
 use crate::unfence::Unfencing;
 use crate::{Alone, Cx, Output, Proof, Record, Refusal, Slower, Standing, View};
 
-/// Words that a newcomer keeps until it knows what they are about.
+/// The maximum number of messages that a joining node buffers until it has the shared state.
 const BACKLOG_MAX: usize = 4096;
 
-/// What a node does that does not know the others' state yet.
+/// The join progress of a node that does not have the shared state yet.
 #[derive(Debug, Default)]
 pub(crate) struct Greeting {
-    /// It said hello in this view.
+    /// Whether this node has sent its hello in this view.
     said: bool,
-    /// Who did, in this view.
+    /// The hellos received in this view.
     heard: BTreeMap<NodeId, Hello>,
-    /// What was said since this node's own hello.
+    /// The messages delivered since this node's own hello.
     backlog: Option<Vec<(NodeId, Word)>>,
-    /// Who left without a word since this node came.
+    /// The nodes that have left uncleanly since this node joined.
     gone: BTreeSet<(NodeId, Incarnation)>,
 }
 
-/// A fence race: of two nodes, this one went on alone to fence the other one. Here is what both had agreed on before.
+/// A fence race, in which this node of a two-node cluster continues alone to fence its peer. Holds the state that both had agreed
+/// on before.
 #[derive(Debug)]
 pub(crate) struct Race {
     shared: Option<Shared>,
     agreed: Option<View>,
-    /// What was said before they lost each other, and is delivered as they meet again.
+    /// Messages that were sent before the nodes lost contact, and are delivered when they reconnect.
     heard: Vec<(NodeId, Vec<u8>)>,
 }
 
 impl Race {
-    /// The epoch of the last view that both were in.
+    /// Returns the epoch of the last view that contained both nodes.
     pub fn since(&self) -> Epoch {
         self.agreed.as_ref().map(|view| view.id.epoch).unwrap_or_default()
     }
 }
 
-/// See the crate.
+/// One node's fencing state machine. See the crate documentation for its invariants.
 #[derive(Debug)]
 pub struct Fence {
     pub(crate) me: NodeId,
     pub(crate) conf: ClusterConf,
     pub(crate) view: Option<View>,
-    /// The last quorate one: what is said belongs to it until there is another, whatever views were between.
+    /// The last quorate view. Messages belong to it until the next quorate view, regardless of any views in between.
     agreed: Option<View>,
     pub(crate) race: Option<Race>,
-    /// It is one that began with this node's start.
+    /// Set if the fence race began because this node started alone.
     pub(crate) alone: Option<Alone>,
-    /// When this node went on after it had stood still.
+    /// When this node last resumed after a stall.
     pub(crate) woke: Option<Mono>,
-    /// In a fence race, whose life was fenced.
+    /// The last fenced incarnation of each node, for use in a fence race.
     pub(crate) ended: BTreeMap<NodeId, Incarnation>,
-    /// The view is about to be replaced: nothing new is begun.
+    /// Whether the view is about to be replaced, so that no new work may start.
     pub(crate) interrupted: bool,
     group: BTreeSet<NodeId>,
     greeting: Greeting,
-    /// What all members know; none before this one does.
+    /// The state that all members share. `None` until this node has received it.
     pub(crate) shared: Option<Shared>,
-    /// Since when.
+    /// When this node received the shared state.
     pub(crate) synced: Mono,
-    /// This node's words that are not delivered yet.
+    /// This node's broadcasts that have not been delivered yet.
     pub(crate) flight: Vec<Word>,
-    /// Since when this node knows of each victim.
+    /// When this node learned of each victim.
     pub(crate) learned: BTreeMap<NodeId, Mono>,
-    /// Until when lost nodes may act that may not have heard of it.
+    /// The lease expiry of each lost node, which may not know that it was lost.
     pub(crate) acting: BTreeMap<NodeId, Mono>,
-    /// Nodes came, and with them a quorum: since when, and who of those before is missing and may be about to come, too.
+    /// Set when returning nodes restore quorum: the time, and the former members that are still missing and may be about to
+    /// return too.
     pub(crate) awaited: Option<(Mono, BTreeSet<NodeId>)>,
-    /// Who may only be slower, if it is missing at the cluster's start.
+    /// The nodes that may merely be slow if they are missing at cluster startup.
     pub(crate) slower: BTreeMap<NodeId, Slower>,
-    /// When each node was last known to be turned on again.
+    /// When each node was last known to be in the process of being powered on.
     pub(crate) woken: BTreeMap<NodeId, Mono>,
-    /// Members that said that they leave.
+    /// The members that announced a clean leave.
     pub(crate) clean: BTreeSet<(NodeId, Life)>,
     pub(crate) jobs: BTreeMap<NodeId, FenceJob>,
     pub(crate) late: BTreeMap<u64, Late>,
-    /// Who may be turned off yet.
+    /// The outstanding device requests that may still power off a node.
     pub(crate) calls: BTreeMap<u64, Call>,
-    /// Successes of devices that were given up, while another device may still turn the node off.
+    /// Late successes of abandoned requests, held back while another request may still power off the node.
     pub(crate) proofs: BTreeMap<NodeId, Late>,
-    /// Turned off, or one of several supplies was, by a method that was given up: it turns them on again, however the node is
-    /// fenced then, and by whom.
+    /// The nodes that an abandoned method powered off, or cut one of several supplies of, with the method's name. That method
+    /// powers them on again, regardless of who fences them in the end, or how.
     pub(crate) off: BTreeSet<(NodeId, String)>,
     /// Nodes that an operator confirmed to be off while the starting cluster still waited for them.
     pub(crate) confirmed_off: BTreeMap<NodeId, Record>,
@@ -101,8 +103,8 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// A node that just started. To take part says that nothing of its earlier lives runs any more: no service, no mount, no
-    /// write on its way.
+    /// Creates the state machine for a node that has just started. By taking part, the node asserts that nothing of its earlier
+    /// incarnations remains: no service, no mount and no write in flight.
     pub fn new(_cx: Cx, me: NodeId, conf: &ClusterConf) -> Self {
         Fence {
             me,
@@ -139,19 +141,19 @@ impl Fence {
         }
     }
 
-    /// The present view is about to be replaced. What a device was asked for goes on; nothing new is begun.
+    /// Reports that the current view is about to be replaced. Running device requests continue, but no new work starts.
     pub fn interrupted(&mut self, _cx: Cx) {
         self.interrupted = true;
     }
 
-    /// This node has stood still for [`crate::STANDSTILL`] or longer, and goes on.
+    /// Reports that this node has resumed after a stall of at least [`crate::STANDSTILL`].
     pub fn stood_still(&mut self, cx: Cx) {
         self.woke = Some(cx.now);
     }
 
-    /// One of two nodes is alone, and fences the other one before it may go on: a view that counts as quorate for that. What
-    /// it says then only itself hears ([`Fence::said_alone`]). Where they meet again before a device was asked, all is as it
-    /// was. `alone`: it has just started, and has no state.
+    /// Starts a fence race: one of two nodes is alone, and must fence its peer before it may continue. `view` counts as quorate
+    /// for that purpose, and the node's broadcasts reach only itself ([`Fence::said_alone`]). If the nodes reconnect before a
+    /// device has been run, the previous state is restored. `alone` is set if the node has just started and has no state.
     pub fn race(&mut self, cx: Cx, mut view: View, alone: Option<Alone>) {
         if alone.is_some() {
             self.group = BTreeSet::from([self.me]);
@@ -167,7 +169,7 @@ impl Fence {
         let race = self.race.take().unwrap_or_else(before);
         self.race = Some(race);
         self.enter(cx, view);
-        // A node that had to forget its state has no proofs either.
+        // A node that had to discard its state has no proofs either.
         proofs.retain(|proof| self.flight.contains(proof));
         self.repeat_proofs(&proofs);
     }
@@ -176,7 +178,8 @@ impl Fence {
         self.race.is_some()
     }
 
-    /// What all members know, and the view that it is about. What a node finds out in a fence race it may have to forget.
+    /// Returns the agreed state and its view. This excludes what the node has learned in a fence race, which it may have to
+    /// discard.
     pub(crate) fn agreed(&self) -> Option<(&Shared, &View)> {
         let (shared, view) = match &self.race {
             Some(race) => (&race.shared, &race.agreed),
@@ -185,7 +188,7 @@ impl Fence {
         shared.as_ref().zip(view.as_ref())
     }
 
-    /// What this node found out since it is alone holds on.
+    /// Marks this node as continuing, so that it keeps the state that it has built since it started alone.
     fn go_on_alone(&mut self, view: &mut View) {
         let before = self.alone.take();
         if let ([own], true) = (&mut view.members[..], before.is_some() && self.shared.is_some()) {
@@ -193,7 +196,7 @@ impl Fence {
         }
     }
 
-    /// A view is installed.
+    /// Reports that a view has been installed.
     pub fn view(&mut self, cx: Cx, mut view: View) {
         self.go_on_alone(&mut view);
         if view.quorate
@@ -231,7 +234,7 @@ impl Fence {
             let gone = std::mem::take(&mut self.greeting.gone);
             self.greeting = Greeting { gone, ..Greeting::default() };
         }
-        // Who came anew is not in the group yet, whoever it was before. Groups change with quorate views alone.
+        // A fresh member is not in the group yet, even if an earlier incarnation was. Groups change only with quorate views.
         if view.quorate && self.race.is_none() {
             self.group.retain(|&id| view.member(id).is_some_and(|m| m.standing == Standing::Continuing));
         }
@@ -243,7 +246,8 @@ impl Fence {
         self.work(cx);
     }
 
-    /// A network that heals does not connect all nodes at the same moment: the first of them are a quorum already.
+    /// Tracks the former members that are still missing when quorum returns. A healing network does not reconnect all nodes at
+    /// the same moment, and the first ones may already form a quorum.
     fn wait_for_others(&mut self, cx: Cx, view: &View) {
         let (Some(before), Some(shared)) = (&self.view, &self.shared) else { return };
         let came = view.members.iter().any(|m| before.member(m.id).is_none());
@@ -255,23 +259,24 @@ impl Fence {
         }
     }
 
-    /// A node that is about to be lost was heard a moment ago, and may act until then: no device is asked before that.
+    /// Reports that a node that is about to be lost was heard recently, and holds a lease until `until`. No device is run against
+    /// it before then.
     pub fn acts(&mut self, node: NodeId, until: Mono) {
         self.acting.insert(node, until);
     }
 
-    /// If that node is missing at the cluster's start, it is waited for longer.
+    /// Extends the wait for `node` if it is missing at cluster startup.
     pub fn expect(&mut self, node: NodeId, why: Slower) {
         self.slower.entry(node).and_modify(|known| *known = why.max(*known)).or_insert(why);
     }
 
-    /// The members of the group `fence` are others.
+    /// Reports a change in the members of the group `fence`.
     pub fn group(&mut self, cx: Cx, members: &[NodeId]) {
         self.group = members.iter().copied().collect();
         self.work(cx);
     }
 
-    /// Whatever this node knew is not true any more.
+    /// Discards this node's state, which is no longer valid.
     fn forget(&mut self, cx: Cx) {
         if self.shared.take().is_some() {
             self.greeting.gone.clear();
@@ -286,7 +291,7 @@ impl Fence {
         self.proofs.clear();
     }
 
-    /// Says hello once all can hear it: who is in the view and not in the group yet would miss it.
+    /// Sends the hello once all members can receive it. A node that is in the view but not yet in the group would miss it.
     fn greet(&mut self) {
         let Some(view) = self.view.as_ref().filter(|v| v.quorate && !self.interrupted) else { return };
         let all = view.active_members().all(|m| self.group.contains(&m.id));
@@ -299,7 +304,7 @@ impl Fence {
         }
     }
 
-    /// Broadcasts, unless the same is on its way.
+    /// Broadcasts a message, unless an identical one is in flight.
     pub(crate) fn say(&mut self, word: Word) {
         if !self.flight.contains(&word) {
             self.outputs.push_back(Output::Broadcast(word.encode()));
@@ -307,7 +312,7 @@ impl Fence {
         }
     }
 
-    /// A broadcast of the group `fence`, in the total order.
+    /// Delivers a broadcast of the group `fence`, in total order.
     pub fn delivered(&mut self, cx: Cx, from: NodeId, bytes: &[u8]) {
         match &mut self.race {
             Some(race) => race.heard.push((from, bytes.to_vec())),
@@ -318,7 +323,7 @@ impl Fence {
         }
     }
 
-    /// A broadcast of this node in a fence race: nobody else hears it.
+    /// Delivers this node's own broadcast during a fence race, when no other node receives it.
     pub fn said_alone(&mut self, cx: Cx, bytes: &[u8]) {
         self.hear(cx, self.me, bytes);
         self.work(cx);
@@ -335,7 +340,7 @@ impl Fence {
             self.flight.remove(n);
         }
         if let Word::Lost { race, .. } = &mut word {
-            // Nobody else hears what is said in one.
+            // The flag is valid only during the race, when no other node receives the message.
             *race &= self.is_in_race();
         }
         if self.shared.is_some() {
@@ -345,7 +350,7 @@ impl Fence {
         }
     }
 
-    /// Changes what is known, and answers those who know nothing.
+    /// Applies a message to the shared state, and sends that state to joining nodes.
     fn apply(&mut self, cx: Cx, view: &View, from: NodeId, word: Word) {
         let Some(shared) = &mut self.shared else { return };
         self.woken.extend(shared.asleep.keys().map(|&id| (id, cx.now)));
@@ -370,7 +375,7 @@ impl Fence {
         }
     }
 
-    /// What a node hears that knows nothing yet.
+    /// Handles a message while this node does not have the shared state yet.
     fn listen(&mut self, cx: Cx, view: &View, from: NodeId, word: Word) {
         match word {
             Word::Hello { epoch, incarnation, ref gone } if epoch == view.id.epoch => {
@@ -381,7 +386,7 @@ impl Fence {
                 } else if let Some(backlog) = &mut self.greeting.backlog {
                     backlog.push((from, word));
                 }
-                // Nobody is left who knows more.
+                // Every member has sent a hello, so none of them has existing state.
                 if view.active_members().all(|m| self.greeting.heard.contains_key(&m.id)) {
                     let shared = Shared::genesis(&self.greeting.heard, epoch);
                     self.know(cx, shared);
@@ -473,7 +478,7 @@ impl Fence {
         }
     }
 
-    /// `fence_ack_manual`: a person says that the node is off.
+    /// Implements `fence_ack_manual`: an operator confirms that the node is off.
     pub fn acknowledge(&mut self, cx: Cx, node: NodeId) -> Result<(), Refusal> {
         let shared = self.shared.as_ref().ok_or(Refusal::NotThere)?;
         let life = match shared.victims.get(&node) {
@@ -495,7 +500,7 @@ impl Fence {
         Ok(())
     }
 
-    /// `fence_node`: fence it now, whatever it does.
+    /// Implements `fence_node`: fences the node now, whatever its state.
     pub fn request(&mut self, cx: Cx, node: NodeId) -> Result<(), Refusal> {
         let (true, Some(shared), Some(view)) = (self.flows(), &self.shared, &self.view) else {
             return Err(Refusal::NotThere);
@@ -513,7 +518,7 @@ impl Fence {
         Ok(())
     }
 
-    /// This node gave up all that it could do harm with, and goes: [`Output::Released`] follows.
+    /// Announces a clean leave, after this node has released everything that could cause damage. [`Output::Released`] follows.
     pub fn leave(&mut self, _cx: Cx) {
         let own = self.shared.as_ref().and_then(|s| s.members.get(&self.me)).map(|k| k.life);
         match own {
@@ -522,7 +527,7 @@ impl Fence {
         }
     }
 
-    /// Another configuration.
+    /// Applies a new configuration.
     pub fn configure(&mut self, cx: Cx, conf: &ClusterConf) {
         self.note_unfence_changes(conf);
         self.conf = conf.clone();
@@ -535,17 +540,17 @@ impl Fence {
         self.work(cx);
     }
 
-    /// Time has passed.
+    /// Handles expired timers.
     pub fn tick(&mut self, cx: Cx) {
         self.work(cx);
     }
 
-    /// What to do next.
+    /// Returns the next action for the node to perform.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// Does what is to be done now.
+    /// Performs all work that is due.
     pub(crate) fn work(&mut self, cx: Cx) {
         self.expire(cx);
         self.go_on_drilling(cx);
@@ -562,7 +567,7 @@ impl Fence {
         }
     }
 
-    /// Things may be begun: the view is quorate, and this node takes part in it and was not fenced itself.
+    /// Whether new work may start: the view is quorate, and this node takes part in it and has not been fenced.
     pub(crate) fn flows(&self) -> bool {
         let known = self.shared.as_ref().is_some_and(|s| s.members.contains_key(&self.me));
         known && !self.interrupted && self.view.as_ref().is_some_and(|v| v.quorate)

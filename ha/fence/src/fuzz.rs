@@ -1,4 +1,4 @@
-//! For tests/fuzz: a member that has the key, and says whatever it likes about fencing.
+//! A fuzz target for tests/fuzz: a member that has the cluster key and sends arbitrary fencing messages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -10,10 +10,10 @@ use crate::state::{HISTORY_MAX, Word};
 use crate::{Cx, Fence, Member, Output, Standing, View};
 
 const LIAR: NodeId = NodeId(3);
-/// Outputs that may follow from one thing that happens; more would never end.
+/// The maximum number of outputs from one input. More indicates an endless loop.
 const OUTPUTS_MAX: usize = 20_000;
 
-/// Three nodes, each fenced by the storage, and then by its power.
+/// Three nodes, each with storage fencing followed by power fencing.
 fn conf() -> ClusterConf {
     let agent = |name: &str| Parameters::from([("agent".to_owned(), name.to_owned())]);
     let method = |name: &str, device: &str| Method {
@@ -39,16 +39,16 @@ fn conf() -> ClusterConf {
 struct World {
     cx: Cx,
     honest: [Fence; 2],
-    /// Words in their order.
+    /// Undelivered broadcasts in total order.
     said: VecDeque<(NodeId, Vec<u8>)>,
-    /// What devices answer next.
+    /// Whether devices currently succeed.
     works: bool,
-    /// The liar was the one to tell a newcomer what is known: there is nobody who could know better.
+    /// Whether the faulty member supplied a joining node's state, which that node has no way to verify.
     taught: bool,
 }
 
 impl World {
-    /// A view of three; with `late`, the second one comes when the others know each other.
+    /// Creates a view of three nodes. With `late`, the second node joins after the others have synchronized.
     fn new(late: bool) -> World {
         let cx = Cx { now: Mono::from_nanos(1_000_000_000), unix: 1_700_000_000 };
         let honest = [1, 2].map(|id| Fence::new(cx, NodeId(id), &conf()));
@@ -74,7 +74,7 @@ impl World {
                 let hello = Word::Hello { epoch: Epoch(1), incarnation: Incarnation(1), gone: Vec::new() };
                 world.said.push_back((LIAR, hello.encode()));
             }
-            // What a newcomer is told comes from the input.
+            // The state that a joining node receives comes from the fuzz input.
             if !late || epoch == 1 {
                 world.settle();
             }
@@ -82,7 +82,7 @@ impl World {
         world
     }
 
-    /// Hands on what is said and asked until all are quiet.
+    /// Delivers broadcasts and device results until no node has any output.
     fn settle(&mut self) -> usize {
         let mut count = 0;
         loop {
@@ -129,17 +129,17 @@ impl World {
     }
 }
 
-/// Reads `input` as things that happen, each a byte that says what, and two with a length. Nothing may panic or grow without
-/// end, what is no word changes nothing, and what is one changes the same at all members. The exception: the liar may become the one
-/// who tells a newcomer what is known.
+/// Interprets `input` as events, each with a type byte and a two-byte length. Nothing may panic or grow without bound. An invalid
+/// message must change nothing, and a valid one must make the same change on all members. The exception is that the faulty member
+/// may supply a joining node's state.
 ///
-/// | byte | what happens |
+/// | byte | event |
 /// |---|---|
-/// | 0, 1 | the liar says so many of the bytes that follow |
-/// | 2 | so many milliseconds pass |
-/// | 3 | devices work from now on, or do not |
+/// | 0, 1 | the faulty member broadcasts the next `length` bytes |
+/// | 2 | `length` milliseconds pass |
+/// | 3 | devices start to succeed or fail |
 ///
-/// Where the first byte is odd, a node has just come and knows nothing.
+/// If the first byte is odd, one node has just joined and has no state.
 pub fn fuzz(input: &[u8]) {
     let Some((first, mut rest)) = input.split_first() else { return };
     let mut world = World::new(first % 2 == 1);
@@ -156,7 +156,7 @@ pub fn fuzz(input: &[u8]) {
                     assert_eq!(Word::decode(&word.encode()).as_ref(), Some(word), "written and read again");
                 }
                 if word.is_none() {
-                    // What happens anyway.
+                    // First let the work finish that would happen anyway.
                     world.settle();
                 }
                 let before = [0, 1].map(|n: usize| world.honest[n].shared.clone());

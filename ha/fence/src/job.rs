@@ -1,4 +1,5 @@
-//! One node's work on one victim, or on itself: methods one after the other, each device once, pauses between.
+//! A job that fences one victim or unfences the local node. It tries the methods in order and runs each device once, with pauses
+//! in between.
 //!
 //! ```text
 //!   Pause(PostFail) ──▶ Ready ◀──▶ Pause(Delay)
@@ -17,33 +18,34 @@ use base::{Mono, NodeId};
 use crate::plan::{Step, Way};
 use crate::state::Life;
 
-/// Between two rounds through all methods: it doubles from the first to the last.
+/// The delay between rounds through all methods, which doubles from the minimum to the maximum.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pause {
-    /// The node may come back by itself.
+    /// The node may still rejoin (`post_fail_delay`).
     PostFail,
-    /// Others came back, and it may be about to.
+    /// Other nodes have just joined, and the victim may be about to (`post_join_delay`).
     PostJoin,
-    /// The device wants it.
+    /// The device has a `delay`.
     Delay,
-    /// A device was asked to turn it off before, for a job that was given up, and may do so yet: it is not asked twice, lest the
-    /// second time hits a node that is back; and one that is back is not let in before.
+    /// An abandoned job's request may still power off the node. The request is not repeated, because the second one could hit the
+    /// node after it has rejoined. A node that has rejoined is not admitted until this pause ends.
     Asked,
-    /// Somebody may still be turning the node on, one supply after the other: while one goes off, another could come on.
+    /// Another member may still be turning the node's power supplies on one by one, so one supply could come on while this job
+    /// turns another off.
     Waking,
-    /// Everything failed.
+    /// All methods have failed.
     Retry,
-    /// There is no method.
+    /// There is no usable method, so an operator must confirm.
     Manual,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     Pause(Mono, Pause),
-    /// The present step is to be asked for.
+    /// The current step is ready to run.
     Ready,
     Asked {
         id: u64,
@@ -54,36 +56,36 @@ pub(crate) enum Stage {
 
 #[derive(Clone, Debug)]
 pub(crate) struct FenceJob {
-    /// It lets this node in; else it fences one.
+    /// Whether the job unfences this node instead of fencing another.
     pub unfences: bool,
-    /// What a success proves something about: the life at the time when the method began.
+    /// The incarnation that a success applies to: the victim's at the time when the method began.
     pub life: Option<Life>,
-    /// Chosen for a node that is back in another life.
+    /// Whether the methods were chosen for a victim that has rejoined as a new incarnation.
     pub back: bool,
     pub ways: Vec<Way>,
     pub way: usize,
     pub step: usize,
     pub stage: Stage,
     pub rounds: u32,
-    /// When the present method began.
+    /// When the current method began.
     pub begun: Mono,
-    /// What is left only turns things on again. That needs no quorum.
+    /// Whether the remaining steps only restore power, which needs no quorum.
     pub proven: bool,
-    /// It was given up: what is left proves nothing.
+    /// Whether the job was abandoned, so that its remaining steps prove nothing.
     pub undone: bool,
 }
 
-/// A device was asked to turn a node off, and has not answered.
+/// An outstanding request to power off a node.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub node: NodeId,
-    /// It does so by then, or not at all.
+    /// The device acts by this time or not at all.
     pub until: Mono,
-    /// The method that turns the node on again.
+    /// The method that powers the node on again.
     pub wake: Option<String>,
 }
 
-/// A success that may still come from a device that was given up.
+/// An abandoned request that may still succeed.
 #[derive(Clone, Debug)]
 pub(crate) struct Late {
     pub node: NodeId,
@@ -118,24 +120,24 @@ impl FenceJob {
         self.current().and_then(|w| w.steps.get(self.step))
     }
 
-    /// A device was asked, and not all of its method is done: it goes on whatever happens.
+    /// Whether a device has been run and its method is unfinished. Such a method continues regardless of other events.
     pub fn is_touching(&self) -> bool {
         self.step > 0 || matches!(self.stage, Stage::Asked { .. })
     }
 
-    /// The node is turned off, or some of its supplies are: the method that turns it on, where this job does not any more.
+    /// If this job has cut some or all of the node's power, returns the method that must restore it should the job be dropped.
     pub fn leaves_off(&self) -> Option<String> {
         let way =
             self.current().filter(|way| !self.unfences && self.step > 0 && self.step < way.steps.len())?;
         way.wakes()
     }
 
-    /// The answer of `id` is what it goes on with.
+    /// Whether the job is waiting for the result of request `id`.
     pub fn waits_for(&self, id: u64) -> bool {
         matches!(self.stage, Stage::Asked { id: asked, .. } if asked == id)
     }
 
-    /// Goes to the present step, by its delay.
+    /// Enters the current step, starting with its delay.
     pub fn arrive(&mut self, now: Mono) {
         self.stage = match self.next_step() {
             None => Stage::Over,
@@ -144,7 +146,7 @@ impl FenceJob {
         };
     }
 
-    /// The present step worked; true when that is the proof.
+    /// Records that the current step succeeded. Returns true if that proves the node fenced.
     pub fn succeed(&mut self, now: Mono) -> bool {
         let wake = self.current().filter(|_| self.proven).map_or(0, |w| w.proof);
         self.step = wake.max(self.step + 1);
@@ -154,8 +156,8 @@ impl FenceJob {
         proof
     }
 
-    /// There is no victim any more, or no quorum: whatever was turned off comes on again. False where this may not go on by
-    /// itself: of several supplies one would come on while somebody else turns off the others, and takes that for a proof.
+    /// Switches to restoring power, because the victim or the quorum is gone. Returns false if the job must not do that on its
+    /// own: with several supplies, one could come on while another member turns off the rest and takes that as proof.
     pub fn undo(&mut self, now: Mono) -> bool {
         if self.current().is_none_or(|way| way.proof > 1) {
             return false;
@@ -168,7 +170,7 @@ impl FenceJob {
         true
     }
 
-    /// The present method failed: the next one, or a pause.
+    /// Records that the current method failed, and moves to the next method or to a retry pause.
     pub fn fail(&mut self, now: Mono) {
         (self.way, self.step) = (self.way + 1, 0);
         if self.way < self.ways.len() {
@@ -181,7 +183,7 @@ impl FenceJob {
         }
     }
 
-    /// What a late answer of `id` would prove, where it is the last one that is missing.
+    /// Returns the outstanding request and what its late success would prove, if it is the last one that the proof needs.
     pub fn awaited(&self, node: NodeId, by: String) -> Option<(u64, Late)> {
         let Stage::Asked { id, .. } = self.stage else { return None };
         let way = self.current().filter(|w| !self.unfences && !self.proven && w.proof == self.step + 1)?;

@@ -1,5 +1,6 @@
-//! Fencing: a node that was lost with state is made harmless, with proof, before anybody takes over what it had. Sans-IO: it
-//! stands on the views and the ordered broadcasts of ha/membership (group `fence`), and says which device is to do what.
+//! Fencing: a node that failed while it had state is provably fenced before another node takes over its resources. This sans-IO
+//! state machine builds on the views and ordered broadcasts of ha/membership (group `fence`), and outputs requests to fence
+//! devices.
 //!
 //! ```text
 //!              hello                  let in by its devices
@@ -10,17 +11,18 @@
 //!                 (nothing to fear)                            victim ──a method, a person, or its return──▶ Fenced
 //! ```
 //!
-//! All members keep the same state: it changes only by what is broadcast ([`state`]). So who fences whom is agreed, another
-//! member goes on where one dies, and a newcomer gets it all in one message. Who says first that somebody is lost, which is
-//! the lowest member, fences it.
+//! All members keep the same state, which changes only through broadcasts ([`state`]). They therefore agree on who fences whom,
+//! another member can take over if the fencing node dies, and a joining node receives the whole state in one message. The first
+//! member to report a lost node, which is the lowest member, fences it.
 //!
 //! Invariants:
-//! * [`Output::Fenced`] follows a device's success, a person's word, or the return of the node itself without state; it comes on
-//!   every member, in the same order, once for a life. A timeout is a failure.
-//! * A device is asked to turn something off only in a quorate view, by the one that all members agree on.
-//! * A success speaks for the life that was to be fenced when the method began, not for a later one.
-//! * A node that is back is hurt by no device; only the storage, which tells lives apart, is asked to refuse the old one.
-//! * No node is used before its own devices let it in.
+//! * [`Output::Fenced`] follows a device's success, an operator's confirmation, or the node's own return without state. It is
+//!   emitted on every member, in the same order, once per incarnation. A timeout is a failure.
+//! * A device is told to turn something off only in a quorate view, and only by the member that all have agreed on.
+//! * A success applies to the incarnation that was the victim when the method began, not to a later one.
+//! * No device harms a node that has rejoined. Only the storage, which distinguishes incarnations, is asked to refuse the old
+//!   one.
+//! * No node is used before its own unfence devices have admitted it.
 //! * In a fence race, nothing waits for a broadcast that was sent to the lost node ([`race`]).
 
 mod api;

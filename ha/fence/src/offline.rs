@@ -1,4 +1,4 @@
-//! Fencing a node that is not a member, at an operator's request: the usual way to try a power switch.
+//! Fences a node that is not a member, at an operator's request. This is the usual way to test a power switch.
 //!
 //! Nothing waits for such a node, so the members need not agree on anything. The node that received the request tries each method
 //! once, and keeps the result in its own history.
@@ -14,7 +14,7 @@ use crate::{Cx, Fence, Output, Proof, Record, Refusal};
 /// The requests in progress, and their results.
 #[derive(Debug, Default)]
 pub(crate) struct OfflineFencing {
-    /// Each with the epoch of its request: the storage must not refuse a node that joins later.
+    /// The jobs, each with the epoch of its request, because the storage must not refuse a node that joins later.
     jobs: BTreeMap<NodeId, (FenceJob, Epoch)>,
     /// The last result for each node, until the members record a newer one.
     pub results: BTreeMap<NodeId, Record>,
@@ -105,7 +105,7 @@ impl Fence {
         let Some((job, _)) = self.offline.jobs.get_mut(&node) else { return };
         let by = job.current().map(|way| format!("{own_name}, {} ({})", way.name, way.devices()));
         let took_ms = u64::try_from(cx.now.since(job.begun).as_millis()).unwrap_or(u64::MAX);
-        // The members turn a node on again once it is listed in `off`.
+        // The members power a node on again once it is listed in `off`.
         let (has_ended, wake) = if result.is_ok() {
             let is_fenced = job.succeed(cx.now);
             (is_fenced, job.current().and_then(Way::wakes).filter(|_| is_fenced))

@@ -1,4 +1,4 @@
-//! Which devices do what, in which order, by the configuration.
+//! Derives from the configuration which devices run, with which actions and in which order.
 
 use std::time::Duration;
 
@@ -8,56 +8,58 @@ use ha_conf::{ClusterConf, ClusterNode, MethodDevice, Parameters, STORAGE, agent
 
 use crate::Verb;
 
-/// How long a device may take to say how it is, where the file says nothing.
+/// The default timeout for a status request.
 const STATUS_LIMIT: Duration = Duration::from_secs(20);
-/// The head start that the lower one of two nodes has where no `delay` is configured.
+/// The head start of the lower-numbered of two nodes if no `delay` is configured.
 pub(crate) const RACE: Duration = Duration::from_secs(5);
-/// Who stood still for so long may wake up just as the other one turns it off.
+/// A node that has stalled for this long may resume just as its peer is powering it off.
 pub const STANDSTILL: Duration = Duration::from_millis(2500);
 
-/// One device that is asked once.
+/// One request to one device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Step {
     pub device: String,
     pub parameters: Parameters,
     pub verb: Verb,
-    /// Waited for before.
+    /// The delay before the request.
     pub delay: Duration,
     pub limit: Duration,
 }
 
-/// A method: steps in order.
+/// A fence method as a sequence of steps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Way {
     pub name: String,
     pub steps: Vec<Step>,
-    /// So many steps have to succeed; those after them bring a node back that is harmless.
+    /// The number of steps that must succeed to prove the fence. The later steps power the fenced node on again.
     pub proof: usize,
-    /// Why it cannot work.
+    /// Why the method cannot work.
     pub fault: Option<String>,
 }
 
 impl Step {
-    /// Whether it turns off whatever runs on the node when it happens. The storage refuses one life.
+    /// Whether the step hits whichever incarnation is running at the time. Plinth storage, in contrast, refuses a specific
+    /// incarnation.
     pub fn is_blunt(&self) -> bool {
         matches!(self.verb, Verb::Off | Verb::Reboot) && agent_name(&self.parameters) != STORAGE
     }
 }
 
 impl Way {
-    /// What succeeds here leaves nothing running on the node; else it may only be cut off from storage. That also holds for what has to
-    /// let the node in again, by its `unfence` devices. Agents that are known by neither are asked ([`crate::Output::Run`]).
+    /// Whether a success leaves nothing running on the node, instead of only cutting it off from storage. A device that is also
+    /// among the node's `unfence` devices counts as only cutting it off. For other agents of unknown type, the metadata is
+    /// checked when they run ([`crate::Output::Run`]).
     pub fn turns_off(&self, unfence: &[MethodDevice]) -> bool {
         let lets_in = |s: &Step| unfence.iter().any(|d| d.name == s.device);
         self.steps.iter().take(self.proof).all(|s| !cuts_off(agent_name(&s.parameters)) && !lets_in(s))
     }
 
-    /// Its name, where it turns the node on again.
+    /// Returns the method's name if it powers the node on again.
     pub fn wakes(&self) -> Option<String> {
         (self.proof < self.steps.len()).then(|| self.name.clone())
     }
 
-    /// The longest time that one of its devices may take.
+    /// Returns the longest timeout among the method's devices.
     pub fn patience(&self) -> Duration {
         self.steps.iter().map(|s| s.limit).max().unwrap_or_default()
     }
@@ -73,7 +75,7 @@ impl Way {
     }
 }
 
-/// The step of a device, and whether its action was given.
+/// Builds a device's step, and returns whether its action was configured explicitly.
 fn step(
     conf: &ClusterConf,
     name: &str,
@@ -95,8 +97,8 @@ fn step(
     Ok((step, given.is_some()))
 }
 
-/// The steps of a method. A reboot that nobody asked for by name is off for all devices, then on for all: the node is
-/// harmless once the last supply is off, and does not wait for the rest.
+/// Builds a method's steps. A reboot that was not configured explicitly becomes off for all devices, then on for all. The node
+/// counts as fenced once the last supply is off, without waiting for the remaining steps.
 fn way(conf: &ClusterConf, node: &ClusterNode, method: &ha_conf::Method) -> Result<Way, String> {
     let (mut steps, mut wake) = (Vec::new(), Vec::new());
     for device in &method.devices {
@@ -114,8 +116,8 @@ fn way(conf: &ClusterConf, node: &ClusterNode, method: &ha_conf::Method) -> Resu
     Ok(Way { name: method.name.clone(), steps, proof, fault: None })
 }
 
-/// The methods of a node, in order, but those that are a person. Of a node that is `back` in another life only those that do
-/// not hurt that one.
+/// Returns a node's methods in order, excluding manual ones. If the node is `back` as a new incarnation, returns only the methods
+/// that cannot harm that incarnation.
 pub(crate) fn fencing(conf: &ClusterConf, node: NodeId, back: bool) -> Vec<Way> {
     let Some(node) = conf.node(node) else { return Vec::new() };
     let one_life = |m: &&ha_conf::Method| {
@@ -127,7 +129,7 @@ pub(crate) fn fencing(conf: &ClusterConf, node: NodeId, back: bool) -> Vec<Way> 
     methods.map(|m| way(conf, node, m).unwrap_or_else(|fault| faulty(&m.name, fault))).collect()
 }
 
-/// Whether `ways` ask nobody but the witness of a two-node cluster, and only about Plinth's own initiator.
+/// Whether `ways` contact only the witness of a two-node cluster, and only about Plinth's own initiator.
 pub(crate) fn is_only_the_witness(conf: &ClusterConf, ways: &[Way]) -> bool {
     let host = |server: &String| ha_conf::server(server.trim()).map(|(host, _)| host.to_owned());
     let witness = conf.quorumd.as_ref().and_then(|quorumd| quorumd.witness.as_ref()).and_then(host);
@@ -139,7 +141,7 @@ pub(crate) fn is_only_the_witness(conf: &ClusterConf, ways: &[Way]) -> bool {
     conf.nodes.len() == 2 && witness.is_some() && ways.iter().flat_map(|way| &way.steps).all(asks_witness)
 }
 
-/// What lets a node in: its `unfence` devices. The storage itself needs none, since it refuses lives and not nodes.
+/// Builds the steps for a node's `unfence` devices. Plinth storage needs none, because it refuses incarnations instead of nodes.
 pub(crate) fn unfencing(conf: &ClusterConf, node: NodeId) -> Way {
     let Some(node) = conf.node(node) else { return Way::default() };
     let mut way = Way { name: "unfence".into(), ..Way::default() };
@@ -153,9 +155,12 @@ pub(crate) fn unfencing(conf: &ClusterConf, node: NodeId) -> Way {
     way
 }
 
-/// How long `me` lets the other one of two nodes go first. Both are quorate when they lose each other: the one that should
-/// lose waits, until it is gone itself. A configured `delay`, also of 0, decides in place of this; the storage needs none,
-/// since it refuses whom it refused. Who stood still lets the other one go first, too: its time may be over.
+/// Returns the head start that `me` gives its peer in a two-node cluster. Both nodes are quorate when they lose contact, so the
+/// one that should lose waits until it has been fenced itself. A node that has stalled also waits, because its peer may already
+/// be fencing it.
+///
+/// A configured `delay`, even of 0, replaces this rule. Storage fencing needs no delay, because the storage rejects requests from
+/// a node that it has fenced.
 pub(crate) fn race(conf: &ClusterConf, me: NodeId, victim: NodeId, stood_still: bool) -> Duration {
     let devices = || conf.nodes.iter().flat_map(|n| &n.methods).flat_map(|m| &m.devices);
     let decided = devices().any(|d| conf.parameters(d).is_ok_and(|p| p.contains_key("delay")));
@@ -166,10 +171,10 @@ pub(crate) fn race(conf: &ClusterConf, me: NodeId, victim: NodeId, stood_still: 
     RACE * (u32::from(me > victim) + u32::from(stood_still))
 }
 
-/// One question of a drill: node, method, and the device or what is wrong with it.
+/// One check of a drill: the node, the method, the device, and its step or configuration error.
 pub(crate) type Question = (NodeId, String, String, Result<Step, String>);
 
-/// Every device of every node, asked for its status.
+/// Builds a status request for every device of every node.
 pub(crate) fn drill(conf: &ClusterConf) -> Vec<Question> {
     let mut all = Vec::new();
     for node in &conf.nodes {
@@ -206,7 +211,7 @@ pub(crate) fn drill(conf: &ClusterConf) -> Vec<Question> {
     all
 }
 
-/// Attributes that tell two outlets of one device apart.
+/// Returns the attributes that distinguish two outlets of one device.
 fn port(device: &MethodDevice) -> Parameters {
     let told = |(key, _): &(&String, &String)| !matches!(key.as_str(), "action" | "option" | "delay");
     device.parameters.iter().filter(told).map(|(k, v)| (k.clone(), v.clone())).collect()
@@ -216,7 +221,7 @@ fn port(device: &MethodDevice) -> Parameters {
 mod tests {
     use super::*;
 
-    /// One node with a device in one method.
+    /// Plans the fencing of a node that has one method with one device.
     fn ways(device: &str, node: &str) -> Vec<Way> {
         let text = format!(
             "<cluster name=\"c\" config_version=\"1\"><clusternodes><clusternode name=\"a\" nodeid=\"1\"><fence><method name=\"m\">\

@@ -1,8 +1,8 @@
-//! Broadcasts that are still undelivered when a fence race begins.
+//! Handles broadcasts that are still undelivered when a fence race begins.
 //!
-//! A broadcast is delivered once every member has acknowledged it. If one of two nodes turns the other one off, the report of that
-//! success is never acknowledged, and the survivor cannot regain quorum without it. The survivor therefore handles such broadcasts
-//! itself. The originals stay queued and are delivered in the next quorate view, where a duplicate fences nobody.
+//! A broadcast is delivered once every member has acknowledged it. If one of two nodes powers off the other, the report of that
+//! success is never acknowledged, and the survivor cannot regain quorum without it. The survivor therefore handles such
+//! broadcasts itself. The originals stay queued and are delivered in the next quorate view, in which a duplicate fences nobody.
 
 use crate::state::Word;
 use crate::{Fence, Output, Proof};
@@ -37,7 +37,7 @@ impl Fence {
         proofs
     }
 
-    /// Sends `proofs` again. Must follow the report of who was lost, so that a proof cannot count for a later incarnation.
+    /// Resends `proofs`. This must follow the report of the lost nodes, so that a proof cannot count for a later incarnation.
     pub(crate) fn repeat_proofs(&mut self, proofs: &[Word]) {
         self.outputs.extend(proofs.iter().map(|proof| Output::Broadcast(proof.encode())));
     }

@@ -1,4 +1,5 @@
-//! What all members know alike: it changes only by what is delivered in the total order, never by what one node sees.
+//! The fencing state that all members share. It changes only through messages delivered in total order, never through one node's
+//! observations.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,60 +8,60 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Record, Standing, View};
 
-/// Records that are kept.
+/// The maximum number of records in the fence history.
 pub(crate) const HISTORY_MAX: usize = 128;
 
-/// A life of a node among the members: a node that gave its state up begins another one without a restart.
+/// One period of a node's membership. A node that discards its state begins a new one without restarting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Life {
     pub incarnation: Incarnation,
-    /// The view in which it came.
+    /// The epoch of the view in which the node joined.
     pub since: Epoch,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Known {
     pub life: Life,
-    /// It has this state.
+    /// Whether the member has received the shared state.
     pub synced: bool,
-    /// It was let in: from here on it can do harm.
+    /// Whether the member has been unfenced, and so could cause damage from now on.
     pub usable: bool,
 }
 
-/// Why somebody is to be fenced.
+/// Why a node must be fenced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Cause {
-    /// It was lost from the view before this one without a word.
+    /// The node left uncleanly, and has been missing since the view with this epoch.
     Lost(Epoch),
-    /// Nobody saw it since the cluster started.
+    /// The node has not been seen since the cluster started.
     Unseen,
-    /// `fence_node` on that node.
+    /// `fence_node` was run on the given node.
     Requested(NodeId),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Target {
-    /// This life and all before it; none where it was never seen.
+    /// The incarnation to fence, together with all earlier ones. `None` if the node was never seen.
     pub life: Option<Life>,
     pub cause: Cause,
-    /// Who fences it.
+    /// The member that fences the victim.
     pub carrier: Option<NodeId>,
-    /// Methods that failed.
+    /// The number of failed attempts.
     pub failed: u32,
-    /// The last failure.
+    /// The reason for the last failure.
     pub last: Option<String>,
-    /// A new life of it is here.
+    /// Whether the victim has rejoined as a new incarnation.
     pub back: bool,
 }
 
-/// A node that was turned off, and is to be turned on again.
+/// A node that was powered off and must be powered on again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Asleep {
     pub carrier: NodeId,
     pub method: String,
 }
 
-/// A life that came, and who it saw leave without a word.
+/// A joining incarnation, and the nodes that it has seen leave uncleanly.
 pub(crate) type Hello = (Life, Vec<(NodeId, Incarnation)>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,42 +69,43 @@ pub(crate) struct Shared {
     pub members: BTreeMap<NodeId, Known>,
     pub victims: BTreeMap<NodeId, Target>,
     pub asleep: BTreeMap<NodeId, Asleep>,
-    /// Who was here since the cluster started.
+    /// The nodes that have been members since the cluster started.
     pub seen: BTreeSet<NodeId>,
-    /// Those that were never seen are dealt with.
+    /// Whether startup fencing has decided about the nodes that were never seen.
     pub screened: bool,
     pub history: VecDeque<Record>,
 }
 
-/// What is said in the group. A message that names an epoch counts only in that view.
+/// A broadcast in the group `fence`. A message that carries an epoch is valid only in that view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Word {
-    /// I am here and know nothing. With it: who I saw leave without a word since I came.
+    /// The sender has joined without state. `gone` lists the nodes that it has seen leave uncleanly since it joined.
     Hello { epoch: Epoch, incarnation: Incarnation, gone: Vec<(NodeId, Incarnation)> },
-    /// What was known when `to` said hello.
+    /// The shared state as of the hello from `to`.
     State { epoch: Epoch, to: NodeId, shared: Box<Shared> },
-    /// These are not here any more; true: they had said that they leave. In a fence race who was never let in counts too: also that
-    /// one may fence, and go on.
+    /// These incarnations are gone. Each one's flag is true if it announced a clean leave. In a fence race, a node that was never
+    /// unfenced becomes a victim too, because it could also fence its peer and continue.
     Lost { epoch: Epoch, lives: Vec<(NodeId, Life, bool)>, race: bool },
-    /// These never came.
+    /// These nodes have not joined since the cluster started.
     Unseen(Vec<NodeId>),
-    /// I fence it.
+    /// The sender takes on fencing this victim.
     Begin { node: NodeId, life: Option<Life> },
     /// A method failed.
     Failed { life: Option<Life>, record: Record },
-    /// It is proven harmless; the method that was used turns it on again.
+    /// The node is proven fenced. `wake` names the method that was used, if it also powers the node on again.
     Done { life: Option<Life>, record: Record, wake: Option<String> },
-    /// I turn it on again, in place of who was to.
+    /// The sender takes over powering the node on from the member that was responsible.
     Wake(NodeId),
-    /// It was turned on, or does not let itself be.
+    /// The node has been powered on, or cannot be.
     Awake(NodeId),
-    /// Fence it, whatever it does.
+    /// A request to fence the node, whatever its state.
     Request { node: NodeId, life: Life },
-    /// I am let in.
+    /// The sender has been unfenced.
     Usable(Life),
-    /// I gave everything up, and go.
+    /// The sender has released everything and is leaving.
     Leave(Life),
-    /// A switch that I had asked turned it off, and nobody turns it on again by that method: I do.
+    /// A switch powered off the node at the sender's request, and nobody is restoring power with that method. The sender will do
+    /// so.
     Off { node: NodeId, method: String },
     /// The sender has run the `unfence` devices of this configuration. It does not change [`Shared`], because earlier releases log
     /// and ignore it.
@@ -112,7 +114,7 @@ pub(crate) enum Word {
 
 impl Word {
     pub fn encode(&self) -> Vec<u8> {
-        // Serializing owned data into a vector has nothing that could fail.
+        // Serializing owned data into a vector cannot fail.
         postcard::to_stdvec(self).unwrap_or_default()
     }
 
@@ -124,7 +126,7 @@ impl Word {
     }
 }
 
-/// What follows from a word.
+/// An effect of applying a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     Victim(NodeId),
@@ -136,7 +138,7 @@ pub(crate) enum Event {
 }
 
 impl Shared {
-    /// The first state, where everybody just came.
+    /// Creates the initial state, when all members have just joined.
     pub fn genesis(hellos: &BTreeMap<NodeId, Hello>, epoch: Epoch) -> Self {
         let mut shared = Shared::default();
         for (&id, (life, _)) in hellos {
@@ -153,15 +155,16 @@ impl Shared {
         shared
     }
 
-    /// Whether what is known of a member is about the life that is in this view. A fresh one that has not said hello yet has
-    /// nothing, whatever it had before.
+    /// Whether the member's entry describes the incarnation that is in this view. A fresh member has no valid entry until it
+    /// sends its hello, even if it had one before.
     pub fn is_here(&self, view: &View, id: NodeId) -> bool {
         let (Some(known), Some(m)) = (self.members.get(&id), view.member(id)) else { return false };
         let current = m.standing == Standing::Continuing || known.life.since == view.id.epoch;
         m.standing != Standing::Stale && m.incarnation == known.life.incarnation && current
     }
 
-    /// Who can carry something out in this view, by id. Those that are to be fenced themselves only where nobody else is left.
+    /// Returns the members that can execute fencing in this view, sorted by ID. Members that are victims themselves are included
+    /// only if no others are left.
     pub fn able(&self, view: &View) -> Vec<NodeId> {
         let all = self.members.iter().filter(|(id, known)| known.synced && self.is_here(view, **id));
         let all: Vec<NodeId> = all.map(|(&id, _)| id).collect();
@@ -169,7 +172,7 @@ impl Shared {
         if fit.is_empty() { all } else { fit }
     }
 
-    /// The present life of a member is to be fenced.
+    /// Whether the member's current incarnation must be fenced.
     pub fn is_wanted(&self, id: NodeId) -> bool {
         let life = self.members.get(&id).map(|k| k.life);
         self.victims.get(&id).is_some_and(|v| v.life.is_some() && v.life >= life)
@@ -189,7 +192,7 @@ impl Shared {
         vec![Event::Victim(node)]
     }
 
-    /// It carries nothing any more.
+    /// Removes `node` as the carrier of all victims.
     fn lay_down(&mut self, node: NodeId) {
         for victim in self.victims.values_mut().filter(|v| v.carrier == Some(node)) {
             victim.carrier = None;
@@ -203,7 +206,7 @@ impl Shared {
         }
     }
 
-    /// What a word changes, the same on every member.
+    /// Applies a message. The result is the same on every member.
     pub fn apply(&mut self, view: &View, from: NodeId, word: Word) -> Vec<Event> {
         match word {
             Word::Hello { epoch, incarnation, .. } => {
@@ -304,7 +307,7 @@ impl Shared {
             if let Some(victim) = self.victims.get_mut(&node).filter(|_| !clean) {
                 victim.back = false;
             }
-            // Who was never let in had nothing that it could do harm with.
+            // A node that was never unfenced cannot cause any damage.
             if !clean && (race || known.is_some_and(|k| k.usable)) {
                 events.extend(self.lose(node, Some(life), Cause::Lost(epoch)));
             }
@@ -312,7 +315,7 @@ impl Shared {
         events
     }
 
-    /// Who says first that somebody is lost fences it.
+    /// Makes the first member that reports a lost node its carrier.
     fn carry(&mut self, view: &View, from: NodeId, mut events: Vec<Event>) -> Vec<Event> {
         for event in events.clone() {
             if let Event::Victim(node) = event {
@@ -326,7 +329,7 @@ impl Shared {
     fn begin(&mut self, view: &View, from: NodeId, node: NodeId, life: Option<Life>) -> Vec<Event> {
         let able = self.able(view);
         let Some(victim) = self.victims.get_mut(&node).filter(|v| v.life == life) else { return Vec::new() };
-        // Nobody fences itself, but for what is left of an earlier life.
+        // A node never fences itself, only the remains of its earlier incarnation.
         let itself = from == node && !victim.back;
         if victim.carrier.is_some_and(|c| able.contains(&c)) || !able.contains(&from) || itself {
             return Vec::new();
@@ -341,7 +344,7 @@ impl Shared {
         if let Some(method) = wake.filter(|_| !later) {
             self.asleep.insert(node, Asleep { carrier: from, method });
         }
-        // A later life is not ended by what was done to an earlier one, and none is ended twice.
+        // Fencing an earlier incarnation does not end a later one, and no incarnation is fenced twice.
         if later || !self.victims.contains_key(&node) {
             return Vec::new();
         }

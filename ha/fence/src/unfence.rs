@@ -1,11 +1,12 @@
 //! Unfencing: a node runs its `unfence` devices before it is used, and again when cluster.conf changes them.
 //!
-//! In the second case the node is already writing. If it were fenced while it registers with a disk, the registration could arrive
-//! after the fence and undo it. So until the node reports that it has finished, those devices fence it only after its own request
-//! must have timed out.
+//! In the second case the node is already writing. If it were fenced while it registers with a disk, the registration could
+//! arrive after the fence and undo it. Until the node reports that it has finished, those devices therefore fence it only after
+//! its own request must have timed out.
 //!
-//! `fence_scsi` also succeeds if the key that it removes is not registered, so all nodes must agree on each other's keys. A node uses
-//! that agent only with the cluster's configuration, and a configuration cannot change the key of a node that may be running.
+//! `fence_scsi` also succeeds if the key that it removes is not registered, so all nodes must agree on each other's keys. A node
+//! uses that agent only with the cluster's configuration, and a configuration cannot change the key of a node that may be
+//! running.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use crate::plan::{self, Way};
 use crate::state::{Known, Life, Word};
 use crate::{Cx, Fence};
 
-/// Changes of members' `unfence` devices. Nodes apply a configuration at different times, so a report can precede its change.
+/// Tracks changes to members' `unfence` devices. Nodes apply a configuration at different times, so a report can precede its
+/// change.
 #[derive(Debug, Default)]
 pub(crate) struct Unfencing {
     /// The `config_version` that last changed a member's devices.
@@ -27,7 +29,7 @@ pub(crate) struct Unfencing {
     reported: BTreeMap<NodeId, (Life, u64)>,
     /// Each node's keys in the last earlier configuration that gave it any. Removing a device does not remove its registration.
     earlier_keys: BTreeMap<NodeId, ReservationKeys>,
-    /// This node's configuration may differ from the cluster's.
+    /// Whether this node's configuration may differ from the cluster's.
     is_conf_in_doubt: bool,
     /// The `config_version` of this node's current attempt.
     attempt: u64,
@@ -52,7 +54,8 @@ fn uses_reservations(way: &Way) -> bool {
 }
 
 impl Fence {
-    /// A member or unfenced victim whose `fence_scsi` key differs in `next`. Such a configuration must be refused.
+    /// Returns a member, or a victim that is not fenced yet, whose `fence_scsi` key differs in `next`. Such a configuration must
+    /// be refused.
     pub fn node_with_changed_key(&self, next: &ClusterConf) -> Option<NodeId> {
         let shared = self.shared.as_ref()?;
         shared.members.keys().chain(shared.victims.keys()).copied().find(|&node| {
@@ -79,7 +82,7 @@ impl Fence {
         has_changed
     }
 
-    /// Makes the methods fail that could remove an outdated key.
+    /// Marks the methods that could remove an outdated key as faulty.
     pub(crate) fn reject_doubtful_keys(&self, ways: &mut [Way]) {
         for way in ways.iter_mut().filter(|way| self.unfencing.is_conf_in_doubt && uses_reservations(way)) {
             let fault = "this node does not have the cluster's cluster.conf yet, so its fence_scsi keys may be wrong; if this \
@@ -100,7 +103,7 @@ impl Fence {
         }
     }
 
-    /// Records whose devices differ in `next`, the configuration that is about to be applied.
+    /// Records the members whose devices differ in `next`, the configuration that is about to be applied.
     pub(crate) fn note_unfence_changes(&mut self, next: &ClusterConf) {
         // A node can fall back to an earlier version if the cluster refuses its file.
         self.unfencing.required.values_mut().for_each(|(_, version)| *version = next.version.min(*version));
@@ -148,7 +151,7 @@ impl Fence {
         self.say(Word::Usable(life));
     }
 
-    /// Delays the methods that a registration of the victim, lost at `lost`, could still undo.
+    /// Delays the methods that a pending registration by the victim could still undo. The victim was lost at time `lost`.
     pub(crate) fn outwait_unfencing(
         &self,
         cx: Cx,
@@ -169,7 +172,7 @@ impl Fence {
         }
     }
 
-    /// Why this node's `unfence` devices fail, while it keeps trying them.
+    /// Returns the reason why this node's `unfence` devices fail, while it keeps retrying them.
     pub fn unfence_error(&self) -> Option<&str> {
         let known = self.shared.as_ref()?.members.get(&self.me)?;
         self.unfencing.error.as_deref().filter(|_| self.needs_unfencing(known))

@@ -1,4 +1,4 @@
-//! What goes on, for people.
+//! Queries and human-readable explanations of the fencing state.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,8 @@ use crate::state::{Cause, Target, Word};
 use crate::{Cx, Fence, Proof, Record, Victim, plan};
 
 impl Word {
-    /// What others say is shown to people: without what a terminal obeys, whatever a switch had answered them.
+    /// Removes terminal control sequences from the text in a received message. That text is displayed to users, and may contain
+    /// anything that a switch returned.
     pub fn readable(mut self) -> Word {
         let clean = |record: &mut Record| {
             record.by = plain(&record.by);
@@ -29,7 +30,7 @@ impl Word {
 }
 
 impl Fence {
-    /// Whom somebody still has to make harmless.
+    /// Returns the nodes that still have to be fenced.
     pub fn victims(&self, cx: Cx) -> Vec<Victim> {
         let victims = self.shared.iter().flat_map(|s| &s.victims);
         victims
@@ -37,13 +38,13 @@ impl Fence {
             .collect()
     }
 
-    /// What was done, the latest last, bounded.
+    /// Returns the bounded fence history, oldest first.
     pub fn history(&self) -> Vec<Record> {
         self.shared.iter().flat_map(|s| &s.history).chain(self.offline.results.values()).cloned().collect()
     }
 
-    /// Nobody is left who could still do harm, as far as the members know: everybody who was not there at the start came or
-    /// was fenced, and so was everybody who was lost.
+    /// Whether the members know of no node that could still cause damage: every node that was absent at startup or was lost has
+    /// joined or has been fenced.
     pub fn is_settled(&self) -> bool {
         self.shared.as_ref().is_some_and(|s| s.screened && s.victims.is_empty())
     }
@@ -53,7 +54,7 @@ impl Fence {
         self.agreed().is_none_or(|(shared, _)| shared.seen.contains(&node))
     }
 
-    /// The node may be used: it was let in, and nobody fences it.
+    /// Whether the node may be used: it has been unfenced and is not a victim.
     pub fn is_usable(&self, node: NodeId) -> bool {
         let usable = |s: &crate::state::Shared| {
             s.members.get(&node).is_some_and(|k| k.usable) && !s.victims.contains_key(&node)
@@ -61,15 +62,17 @@ impl Fence {
         self.shared.as_ref().is_some_and(usable)
     }
 
-    /// The present life of a member, where all members know it and nobody made it harmless. This and [`Fence::feared`] change with what
-    /// is delivered and with quorate views alone, so that all members say the same at the same place of the order.
+    /// Returns a member's current incarnation, if all members know it and it has not been fenced. This and [`Fence::feared`]
+    /// change only with delivered messages and quorate views, so all members get the same result at the same position in the
+    /// total order.
     pub fn alive(&self, node: NodeId) -> Option<Life> {
         let (shared, view) = self.agreed()?;
         let known = shared.members.get(&node).filter(|_| shared.is_here(view, node))?;
         Some(self.named(node, known.life))
     }
 
-    /// Whose lives may still do harm, and up to which one: they were in use, and are not proven to be over.
+    /// Returns the nodes that were in use and are not yet proven fenced, each with the last incarnation that may still cause
+    /// damage.
     pub fn feared(&self) -> BTreeMap<NodeId, Life> {
         let Some((shared, view)) = self.agreed() else { return BTreeMap::new() };
         let lost = shared.members.iter().filter(|(id, known)| known.usable && !shared.is_here(view, **id));
@@ -83,19 +86,20 @@ impl Fence {
         feared.into_iter().map(|(id, life)| (id, self.named(id, life))).collect()
     }
 
-    /// Nobody is left of before the cluster's start, whom no member ever saw: what such a one may still do is not known.
+    /// Whether startup fencing has finished. Until then, a node that no member has seen may still be running from before the
+    /// cluster started.
     pub fn is_begun(&self) -> bool {
         let begun = |s: &crate::state::Shared| s.screened && s.victims.values().all(|v| v.life.is_some());
         self.shared.as_ref().is_some_and(begun)
     }
 
-    /// As storage knows it.
+    /// Converts an incarnation to the form that storage uses.
     fn named(&self, node: NodeId, life: crate::state::Life) -> Life {
         let crate::state::Life { incarnation, since: epoch } = life;
         Life { cluster: self.conf.name.clone(), node, incarnation, epoch }
     }
 
-    /// When the life of a member came that this node knows of: what that life names to the storage.
+    /// Returns the epoch at which a known member's incarnation joined, which is the epoch that it presents to storage.
     pub fn since(&self, node: NodeId) -> Option<Epoch> {
         Some(self.shared.as_ref()?.members.get(&node)?.life.since)
     }
@@ -156,7 +160,7 @@ impl Fence {
         }
     }
 
-    /// Why a node was fenced, is being fenced, or was not: a sentence each.
+    /// Explains why a node was fenced, is being fenced, or was not fenced, as a list of sentences.
     pub fn explain(&self, cx: Cx, node: NodeId) -> Vec<String> {
         let name = self.name(node);
         let Some(shared) = &self.shared else {
@@ -227,7 +231,7 @@ mod tests {
     use super::*;
     use crate::state::Shared;
 
-    /// A switch's words come from other members, too, which may be of a release that passes on all of them.
+    /// Switch output also arrives from other members, which may run a release that does not sanitize it.
     #[test]
     fn what_others_say_is_readable() {
         let why = |text: &str| Record {

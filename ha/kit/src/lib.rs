@@ -18,19 +18,19 @@ use ha_locks::{Cluster, Locks, Member};
 use ha_node::group::{Members, News};
 use ha_stream::{Card, Cipher, Terms};
 
-/// Addresses that this process has used: a lock manager listens until it ends.
+/// Counts the addresses that this process has used. They are not reused, because a lock manager listens until the process exits.
 static USED: AtomicU32 = AtomicU32::new(1);
 
 fn life(node: NodeId) -> Life {
     Life { cluster: "kit".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) }
 }
 
-/// The one order of all groups.
+/// The total order that all groups share.
 #[derive(Default)]
 struct Order {
     place: u64,
     groups: BTreeMap<String, BTreeMap<NodeId, Sender<News>>>,
-    /// Those that are lost, and do not know.
+    /// The nodes that are lost but have not been told.
     lost: Vec<(NodeId, Sender<News>)>,
     feared: BTreeSet<NodeId>,
 }
@@ -38,7 +38,7 @@ struct Order {
 impl Order {
     fn publish(&self, group: &str, news: &News) {
         for member in self.groups.get(group).into_iter().flat_map(BTreeMap::values) {
-            // Who has left hears nothing.
+            // A member that has left receives nothing.
             drop(member.send(news.clone()));
         }
     }
@@ -118,20 +118,20 @@ impl Cluster for Node {
     }
 
     fn addresses(&self, node: NodeId) -> Vec<IpAddr> {
-        // Other processes of this machine have others.
+        // Include the PID, so that other processes on this host get different addresses.
         let [high, low] = (std::process::id() as u16).to_be_bytes();
         vec![Ipv4Addr::new(127, (self.first_address + node.0) as u8, high, low).into()]
     }
 }
 
-/// See the crate. Nodes count from 1 on.
+/// A set of in-process lock managers. Nodes are numbered from 1.
 pub struct Nodes {
     all: Vec<(Locks, Arc<AtomicBool>)>,
     order: Arc<Mutex<Order>>,
 }
 
 impl Nodes {
-    /// So many, in no lockspace yet.
+    /// Starts `count` nodes that have not joined any lockspace.
     pub fn start(count: u32) -> Result<Nodes, String> {
         let (first_address, order) = (USED.fetch_add(count, Ordering::Relaxed), Arc::default());
         if first_address + count >= u32::from(u8::MAX) {
@@ -146,12 +146,12 @@ impl Nodes {
         Ok(Nodes { all: (1..=count).map(start).collect::<Result<_, String>>()?, order })
     }
 
-    /// The lock manager of one.
+    /// Returns a node's lock manager.
     pub fn node(&self, node: u32) -> &Locks {
         &self.all[node as usize - 1].0
     }
 
-    /// The others go on without it. It hears nothing of that.
+    /// Makes the others continue without `node`, which is not notified.
     pub fn lose(&self, node: u32) {
         let (node, mut order) = (NodeId(node), lock(&self.order));
         order.feared.insert(node);
@@ -163,19 +163,19 @@ impl Nodes {
         }
     }
 
-    /// One that was lost hears of it.
+    /// Notifies a lost node of its eviction.
     pub fn evict(&self, node: u32) {
         for (_, member) in lock(&self.order).lost.iter().filter(|(lost, _)| lost.0 == node) {
             drop(member.send(News::Evicted { why: "the others went on without it".into() }));
         }
     }
 
-    /// Whether it has said since that nothing of it uses its locks.
+    /// Whether the evicted node has confirmed that nothing on it uses its locks.
     pub fn has_released(&self, node: u32) -> bool {
         self.all[node as usize - 1].1.load(Ordering::Acquire)
     }
 
-    /// One that was lost is harmless.
+    /// Reports that a lost node is fenced.
     pub fn fence(&self, node: u32) {
         let mut order = lock(&self.order);
         order.feared.remove(&NodeId(node));

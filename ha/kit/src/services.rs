@@ -1,9 +1,9 @@
-//! cluster.confs with services that are in order, from a seed.
+//! Generates valid cluster.conf files with random services from a seed.
 
 use base::Entropy;
 use base::random::SeededRandom;
 
-/// A cluster.conf with the nodes `n1` to `nN`; `rm` is its `rm` element, and begins on line 2.
+/// Builds a cluster.conf with the nodes `n1` to `nN`. `rm` is the text of its `rm` element, which starts on line 2.
 pub fn cluster(nodes: usize, rm: &str) -> String {
     let nodes: String = (1..=nodes).map(|n| format!("<clusternode name=\"n{n}\" nodeid=\"{n}\"/>")).collect();
     format!(
@@ -11,22 +11,22 @@ pub fn cluster(nodes: usize, rm: &str) -> String {
     )
 }
 
-/// What a configuration may have in it.
+/// What a generated configuration may contain.
 #[derive(Clone, Copy, Debug)]
 pub struct Mix {
-    /// Of so many nodes.
+    /// The number of nodes.
     pub nodes: usize,
-    /// So many services, with about as many constraints.
+    /// The number of services. There are about as many constraints.
     pub services: usize,
-    /// rgmanager's words beside pacemaker's.
+    /// Whether to use rgmanager's syntax as well as Pacemaker's.
     pub trees: bool,
-    /// What keeps resources from being touched: maintenance, `is-managed`, `block`, `freeze`.
+    /// Whether to use settings that leave resources untouched: maintenance, `is-managed`, `block` and `freeze`.
     pub holds: bool,
 }
 
-/// A service that was written.
+/// A generated service.
 struct Made {
-    /// Its name, and those of its members that constraints may name.
+    /// The service's name, followed by the names of the members that constraints may refer to.
     names: Vec<String>,
     is_promotable: bool,
 }
@@ -36,11 +36,11 @@ struct Writer {
     mix: Mix,
     text: String,
     made: Vec<Made>,
-    /// For names that are used once.
+    /// A counter for unique names.
     serial: usize,
 }
 
-/// The configuration of `seed`.
+/// Generates the configuration for `seed`.
 pub fn random(seed: u64, mix: Mix) -> String {
     let mut w =
         Writer { random: SeededRandom::new(seed), mix, text: String::new(), made: Vec::new(), serial: 0 };
@@ -74,7 +74,7 @@ impl Writer {
         self.below(times) == 0
     }
 
-    /// An attribute with one of `values`, once in so many `times`.
+    /// Returns an attribute with one of `values`, with a probability of 1 in `times`.
     fn maybe(&mut self, times: usize, name: &str, values: &[&str]) -> String {
         if self.one_in(times) {
             format!(" {name}=\"{}\"", values[self.below(values.len())])
@@ -196,7 +196,8 @@ impl Writer {
         self.line(format!("<primitive {id}{}>{ops}</primitive>", attributes.concat()));
     }
 
-    /// An attribute that names `service` or, now and then, a member; and one that may give it the role of being promoted.
+    /// Returns an attribute that refers to `service`, or occasionally to one of its members, possibly followed by an attribute
+    /// for the promoted role.
     fn side(&mut self, service: usize, name: &str, role: &str, promoted: &str) -> String {
         let member = if self.one_in(5) { self.below(self.made[service].names.len()) } else { 0 };
         let role =
@@ -219,7 +220,7 @@ impl Writer {
                 self.line(format!("<location{side} node=\"n{node}\"{score}/>"));
             }
         }
-        // Colocations follow another order of the services than orders do, and neither has a circle.
+        // Colocations use a different ordering of the services than order constraints do, and neither forms a cycle.
         let mut shuffled: Vec<usize> = (0..count).collect();
         (1..count).for_each(|at| shuffled.swap(at, self.below(at + 1)));
         for later in 1..count {

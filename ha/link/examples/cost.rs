@@ -1,4 +1,4 @@
-//! What a message costs, two nodes in one thread: `cargo run --release -p plinth-ha-link --example cost`.
+//! Measures the CPU cost of a message between two nodes in one thread: `cargo run --release -p plinth-ha-link --example cost`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use base::{Incarnation, Mono, NodeId};
 use plinth_ha_link::{ClusterKey, Cx, Event, LinkConfig, Links, Peer, Timers};
 use rustix::time::{ClockId, clock_gettime};
 
-/// Microseconds of processor time: what else runs on the machine does not count.
+/// Returns this thread's CPU time in microseconds, which excludes other load on the host.
 fn spent_us() -> f64 {
     let t = clock_gettime(ClockId::ThreadCPUTime);
     t.tv_sec as f64 * 1e6 + t.tv_nsec as f64 / 1e3
@@ -43,7 +43,7 @@ impl Pair {
         pair
     }
 
-    /// Carries datagrams until there are none, at most `burst` before the other end's turn.
+    /// Exchanges datagrams until there are none left, at most 32 at a time in each direction.
     fn settle(&mut self) {
         let mut quiet = 0;
         while quiet < 2 {

@@ -1,24 +1,24 @@
-//! What passes between the links and the node that drives them.
+//! The inputs and outputs of the link state machine.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use base::{Entropy, Incarnation, Mono, NodeId};
 
-/// Bytes of one message at most.
+/// The maximum size of a message.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// Bytes that wait for one peer at most; [`SendError::Full`] beyond.
+/// The maximum number of bytes queued for one peer. Beyond it, sending fails with [`SendError::Full`].
 pub const QUEUE_BYTES_MAX: usize = 16 << 20;
 
-/// What every call gets from outside.
+/// The context that every call receives.
 pub struct Cx<'a> {
-    /// Now.
+    /// The current monotonic time.
     pub now: Mono,
-    /// Unpredictable bytes.
+    /// A source of unpredictable random bytes.
     pub entropy: &'a mut dyn Entropy,
 }
 
-/// The cluster's shared key. It is in no `Debug`.
+/// The cluster's shared key. `Debug` does not print it.
 #[derive(Clone)]
 pub struct ClusterKey(pub [u8; 32]);
 
@@ -28,23 +28,23 @@ impl std::fmt::Debug for ClusterKey {
     }
 }
 
-/// A node that may be talked to.
+/// A node that this node may communicate with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Who.
+    /// The peer's node ID.
     pub id: NodeId,
-    /// Its addresses; path n leads from this node's nth to the peer's nth.
+    /// The peer's addresses. Path n connects this node's nth address to the peer's nth address.
     pub addresses: Vec<SocketAddr>,
 }
 
-/// Heartbeat's words.
+/// The link timers, named as in Heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timers {
-    /// A sign of life on each path so often.
+    /// The heartbeat interval on each path.
     pub keepalive: Duration,
-    /// A peer that was silent for so long is late: a line for the log.
+    /// The silence after which a peer is logged as late.
     pub warntime: Duration,
-    /// A peer that was silent on every path for so long is dead.
+    /// The silence on all paths after which a peer is declared dead.
     pub deadtime: Duration,
 }
 
@@ -56,8 +56,8 @@ impl Default for Timers {
 }
 
 impl Timers {
-    /// Those of the slower one in everything: what two nodes go by whose files say different things, so that neither is dead to
-    /// the other one before its time.
+    /// Returns the larger value of each timer. Two nodes with different settings both use these, so that neither declares the
+    /// other dead prematurely.
     pub(crate) fn slower(self, other: Timers) -> Timers {
         Timers {
             keepalive: self.keepalive.max(other.keepalive),
@@ -67,134 +67,135 @@ impl Timers {
     }
 }
 
-/// How the links are set up.
+/// The configuration of a node's links.
 #[derive(Clone, Debug)]
 pub struct LinkConfig {
-    /// The cluster's name: nodes of clusters with other names are not answered.
+    /// The cluster's name. Nodes of a cluster with another name get no reply.
     pub cluster: String,
-    /// This node.
+    /// The local node.
     pub me: NodeId,
-    /// Its present life.
+    /// The local node's incarnation.
     pub incarnation: Incarnation,
     /// The cluster's key.
     pub key: ClusterKey,
-    /// The others.
+    /// The other nodes.
     pub peers: Vec<Peer>,
-    /// Times.
+    /// The heartbeat timers.
     pub timers: Timers,
 }
 
 /// A datagram to send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Datagram {
-    /// From this node's nth address.
+    /// The index of the local address to send from.
     pub path: usize,
-    /// Where to.
+    /// The destination address.
     pub to: SocketAddr,
-    /// Its bytes, at most 1400.
+    /// The payload, of at most 1400 bytes.
     pub bytes: Vec<u8>,
 }
 
-/// What happened.
+/// An event from the links.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// There is an association with this life of the peer.
+    /// An association with this incarnation of the peer has been established.
     Up {
-        /// Who.
+        /// The peer's node ID.
         peer: NodeId,
-        /// Which life.
+        /// The peer's incarnation.
         incarnation: Incarnation,
     },
-    /// The association is over, and so are its paths. What was sent and not acknowledged may have arrived or not.
+    /// The association and all its paths have ended. Unacknowledged messages may or may not have arrived.
     Down {
-        /// Who.
+        /// The peer's node ID.
         peer: NodeId,
-        /// Why, in words for a log.
+        /// The reason, for the log.
         why: String,
     },
-    /// A message.
+    /// A message has arrived.
     Message {
-        /// From whom.
+        /// The sender.
         peer: NodeId,
-        /// Its bytes.
+        /// The message's content.
         bytes: Vec<u8>,
     },
-    /// An earlier life of the peer calls than was seen already: its incarnation did not grow over a start, or two nodes have
-    /// the same id. Told once for a life.
+    /// The peer tried to connect with an older incarnation than one already seen. Either its incarnation did not increase across
+    /// a restart, or two nodes have the same ID. Reported once per incarnation.
     Refused {
-        /// Who.
+        /// The peer's node ID.
         peer: NodeId,
-        /// The life that calls.
+        /// The incarnation that tried to connect.
         incarnation: Incarnation,
-        /// The latest one that was seen.
+        /// The latest incarnation seen.
         latest: Incarnation,
     },
     /// The peer refuses this node, because it has seen a later incarnation of it. Repeated for each attempt to connect.
     Outdated {
-        /// Who refuses.
+        /// The peer that refuses.
         peer: NodeId,
-        /// The latest incarnation of this node that it has seen.
+        /// The latest incarnation of this node that the peer has seen.
         latest: Incarnation,
     },
-    /// The peer has not been heard for the warntime.
+    /// The peer has been silent for `warntime`.
     Late {
-        /// Who.
+        /// The peer's node ID.
         peer: NodeId,
-        /// For how long.
+        /// How long the peer has been silent.
         silent: Duration,
     },
-    /// A path came or went; the association stays. After [`Event::Up`] each path is told of once it works.
+    /// A path has come up or gone down, while the association continues. After [`Event::Up`], each path is reported once it
+    /// works.
     Path {
-        /// Who.
+        /// The peer's node ID.
         peer: NodeId,
-        /// Which.
+        /// The path's index.
         path: usize,
-        /// Whether it works.
+        /// Whether the path works.
         works: bool,
     },
 }
 
-/// A path, for an operator.
+/// The status of a path, for display.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PathStatus {
     /// Whether datagrams pass in both directions.
     pub works: bool,
-    /// Whether messages go here.
+    /// Whether messages are sent on this path.
     pub active: bool,
-    /// The smoothed round trip, once it was measured.
+    /// The smoothed round-trip time, once it has been measured.
     pub round_trip: Option<Duration>,
 }
 
-/// A peer, for an operator.
+/// The status of a peer, for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// Who.
+    /// The peer's node ID.
     pub id: NodeId,
-    /// The life that there is an association with.
+    /// The peer's incarnation, if there is an association.
     pub incarnation: Option<Incarnation>,
-    /// A life that was refused last, since a later one was seen: its incarnation did not grow over a start, or two nodes have
-    /// the same id.
+    /// The last incarnation that was refused because a later one had been seen. Either the peer's incarnation did not increase
+    /// across a restart, or two nodes have the same ID.
     pub refused: Option<Incarnation>,
-    /// The silence after which it counts as dead, while there is one.
+    /// The silence after which the peer is declared dead, if there is an association.
     pub deadtime: Option<Duration>,
-    /// Its paths, while there is one.
+    /// The peer's paths, if there is an association.
     pub paths: Vec<PathStatus>,
-    /// Bytes that it has not acknowledged.
+    /// The number of bytes that the peer has not acknowledged.
     pub waiting_bytes: usize,
-    /// Datagrams of messages that were sent again within this association.
+    /// The number of message datagrams retransmitted in this association.
     pub repetitions: u64,
 }
 
-/// Why a message was not taken.
+/// Why a message was not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
-    /// No association.
+    /// There is no association with the peer.
     #[error("node {0} is not connected")]
     Down(NodeId),
-    /// Too much waits already.
+    /// The peer's send queue is full.
     #[error("too much waits for node {0}")]
     Full(NodeId),
-    /// Longer than [`MESSAGE_BYTES_MAX`].
+    /// The message is longer than [`MESSAGE_BYTES_MAX`].
     #[error("a message of {0} bytes is longer than {MESSAGE_BYTES_MAX}")]
     TooLong(usize),
 }

@@ -1,4 +1,4 @@
-//! An association: keys, paths and the two streams between one life of this node and one of a peer.
+//! An association: the keys, paths and two streams between one incarnation of this node and one of a peer.
 //!
 //! ```text
 //!   Outgoing ─▶ segment ─┐                              ┌─▶ Path: what was heard, round trip
@@ -7,8 +7,8 @@
 //!                                                            └─▶ segment ─▶ Incoming ─▶ messages
 //! ```
 //!
-//! New keys are agreed within the stream: the end that called sends the first message of a handshake, the other one answers, and
-//! each uses the new keys once it knows that the peer has them. Datagrams keep their numbers over that.
+//! Rekeying happens within the stream. The initiator sends the first handshake message and the responder replies. Each end
+//! switches to the new keys once it knows that its peer has them. Datagram numbering continues across a rekey.
 
 use std::time::Duration;
 
@@ -23,14 +23,14 @@ use crate::shared::Shared;
 use crate::wire::{Acknowledged, BODY_BYTES_MAX, Body, DATAGRAM_BYTES_MAX, Farewell};
 use crate::{Cx, Event, PathStatus, Timers};
 
-/// Keys are replaced after so long.
+/// The rekey interval.
 const KEYS_SECONDS_MAX: u64 = 600;
 
-/// Why an association is over.
+/// Why an association has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Over {
     Silent(Duration),
-    /// Its machine is there, and it is not.
+    /// The peer's host is up, but the peer no longer listens.
     Closed,
     Said(Farewell),
     Breach,
@@ -44,16 +44,16 @@ impl From<Breach> for Over {
 
 #[derive(Debug)]
 pub(crate) struct Association {
-    /// The same number at both ends.
+    /// The association's ID, which is the same at both ends.
     pub id: u64,
     pub incarnation: Incarnation,
     peer: NodeId,
-    /// This end called, and asks for new keys.
+    /// Whether this end is the initiator, which also starts each rekey.
     calls: bool,
     keys: Keys,
-    /// Datagrams under way may still be sealed with these.
+    /// The previous keys, which datagrams in flight may still use.
     past: Option<(Keys, Mono)>,
-    /// The peer gets to know of these, and uses them first.
+    /// The next keys. The peer uses them first, once it has received the handshake reply.
     future: Option<Keys>,
     begun: Option<Begun>,
     generation: u64,
@@ -61,24 +61,24 @@ pub(crate) struct Association {
     number: u64,
     replay: Replay,
     paths: Vec<Path>,
-    /// Where messages go.
+    /// The index of the path that carries messages.
     active: usize,
     pub outgoing: Outgoing,
     incoming: Incoming,
-    /// Segments that came since the last acknowledgement.
+    /// The number of segments received since the last acknowledgement.
     unacknowledged: u32,
     ack_at: Mono,
     ack_now: bool,
     ack_path: usize,
     late: bool,
-    /// The newest stamp of this end that the peer has heard, on whatever path; 0 for none.
+    /// The newest of this end's timestamps that the peer has echoed on any path, or 0 if there is none.
     echoed: u64,
-    /// What both ends go by.
+    /// The timers that both ends use.
     timers: Timers,
 }
 
 impl Association {
-    /// `path` of so many is where the handshake went. `theirs` has the times that hold for both.
+    /// Creates an association with `paths` paths, of which `path` carried the handshake. `theirs` holds the timers for both ends.
     pub fn new(
         now: Mono,
         id: u64,
@@ -115,7 +115,7 @@ impl Association {
         }
     }
 
-    /// This end called.
+    /// Marks this end as the initiator.
     pub fn into_caller(mut self) -> Self {
         self.calls = true;
         self
@@ -126,12 +126,12 @@ impl Association {
         [Some(&self.keys), past, self.future.as_ref()].into_iter().flatten().find(|k| k.own == index)
     }
 
-    /// Whether datagrams with that index are for this association.
+    /// Whether datagrams with this key index belong to this association.
     pub fn owns(&self, index: u32) -> bool {
         self.keys_of(index).is_some()
     }
 
-    /// Opens a datagram that came for the first time. Nothing changes unless it is authentic.
+    /// Decrypts a datagram, unless it is a replay. No state changes unless the datagram is authentic.
     pub fn open<'a>(
         &mut self,
         now: Mono,
@@ -156,7 +156,7 @@ impl Association {
         self.keyed_at = now;
     }
 
-    /// Acts on a body that [`Association::open`] gave.
+    /// Processes a body that [`Association::open`] returned.
     pub fn handle(
         &mut self,
         cx: &mut Cx<'_>,
@@ -174,7 +174,7 @@ impl Association {
             let worked = at.works;
             at.heard(cx.now, &self.timers, &body);
             self.echoed = self.echoed.max(at.echo());
-            // The peer does not know yet that it is heard here.
+            // The peer does not know yet that its datagrams arrive on this path.
             at.owed |= body.echo == 0 || (at.works && !worked);
             if at.works != worked {
                 shared.event(Event::Path { peer: self.peer, path, works: at.works });
@@ -246,8 +246,8 @@ impl Association {
         self.paths.get(self.active).map_or(self.timers.keepalive, |path| path.timeout(&self.timers))
     }
 
-    /// Leaves a path that does not carry messages for the first one that does. Where there is none, each is tried in turn, one
-    /// after the other was given up.
+    /// Switches from a path that no longer carries messages to the first one that does. If none does, the paths are tried in
+    /// turn, each after the previous one has timed out.
     fn choose(&mut self, given_up: bool) {
         if self.paths.get(self.active).is_some_and(Path::is_good) {
             return;
@@ -266,8 +266,8 @@ impl Association {
         }
     }
 
-    /// Goes back to an earlier path that has been good for a while, when nothing is under way. So both ends come to use the
-    /// same one, and acknowledgements ride along again.
+    /// Returns to a lower-numbered path that has been good for a while, if nothing is in flight. Both ends thus converge on the
+    /// same path, and acknowledgements are piggybacked again.
     fn go_back(&mut self, now: Mono) {
         let settled = self.paths.iter().take(self.active).position(|path| path.is_settled(now, &self.timers));
         if let Some(path) = settled.filter(|_| self.outgoing.waiting() == 0) {
@@ -275,8 +275,8 @@ impl Association {
         }
     }
 
-    /// The peer's machine refuses what is sent on that path. Where it has done so on all of them for a while, and nothing was
-    /// heard meanwhile, the peer has ended: one that only stands still refuses nothing.
+    /// Records that the peer's host refuses datagrams on this path. If it has refused them on all paths for a while, and nothing
+    /// has arrived meanwhile, the peer has exited. A peer that is merely stalled causes no refusals.
     pub fn refused(&mut self, now: Mono, path: usize) -> Result<(), Over> {
         if let Some(path) = self.paths.get_mut(path) {
             path.refused(now);
@@ -289,17 +289,17 @@ impl Association {
         self.paths.iter().map(|path| path.heard).max().unwrap_or(Mono::ZERO)
     }
 
-    /// When the peer counts as dead, if nothing comes.
+    /// Returns the time at which the peer is declared dead unless a datagram arrives.
     pub fn dead_at(&self) -> Mono {
         self.heard() + self.timers.deadtime
     }
 
-    /// When the last datagram left that the peer is known to have heard.
+    /// Returns the send time of the last datagram that the peer is known to have received.
     pub fn heard_by_peer(&self) -> Option<Mono> {
         (self.echoed > 0).then(|| Mono::from_nanos(self.echoed))
     }
 
-    /// Time has passed.
+    /// Handles expired timers.
     pub fn tick(&mut self, cx: &mut Cx<'_>, shared: &mut Shared) -> Result<(), Over> {
         let (now, timers, peer) = (cx.now, self.timers, self.peer);
         let silent = now.since(self.heard());
@@ -348,7 +348,7 @@ impl Association {
         }
     }
 
-    /// When [`Association::tick`] is wanted at the latest.
+    /// Returns the latest time at which [`Association::tick`] must be called.
     pub fn deadline(&self) -> Mono {
         let timers = &self.timers;
         let late = if self.late { Mono::NEVER } else { self.heard() + timers.warntime };
@@ -358,10 +358,10 @@ impl Association {
         own.into_iter().chain(paths).min().unwrap_or(Mono::NEVER)
     }
 
-    /// The next datagram, and its path.
+    /// Returns the next datagram to send, and its path.
     pub fn poll(&mut self, now: Mono, scratch: &mut Scratch) -> Option<(usize, Vec<u8>)> {
         let ready = self.active < self.paths.len() && self.outgoing.is_ready();
-        // A segment is a sign of life too.
+        // A segment also serves as a heartbeat.
         let owed =
             self.paths.iter().enumerate().position(|(n, path)| path.owed && !(ready && n == self.active));
         let (path, segment) = if let Some(path) = owed {
@@ -377,20 +377,20 @@ impl Association {
         let segment = segment.map(|sequence| (sequence, scratch.segment.as_slice()));
         let (stamp, echo, held_us) = self.paths.get_mut(path)?.leave(now, &self.timers);
         let body = Body { stamp, echo, held_us, farewell: None, there: self.incoming.there(), segment };
-        // Another path may be broken without this end knowing it yet.
+        // The acknowledgement counts only on its own path, because another path may be broken without this end knowing it yet.
         if body.write(&mut scratch.body) && path == self.ack_path {
             (self.unacknowledged, self.ack_now, self.ack_at) = (0, false, Mono::NEVER);
         }
         Some((path, self.seal(&scratch.body)?))
     }
 
-    /// A datagram with that body.
+    /// Encrypts a body into a datagram.
     pub fn seal(&mut self, body: &[u8]) -> Option<Vec<u8>> {
         self.number += 1;
         self.keys.seal(self.number, body)
     }
 
-    /// The datagram that tells the peer that this is over.
+    /// Builds the datagram that tells the peer that the association has ended.
     pub fn farewell(&mut self, now: Mono, why: Farewell) -> Option<Vec<u8>> {
         let there = Acknowledged { next: 0, ..Acknowledged::default() };
         let body =
@@ -400,7 +400,7 @@ impl Association {
         self.seal(&bytes)
     }
 
-    /// The peer has other addresses: `same` says for each path whether it is the one it was.
+    /// Updates the paths after the peer's addresses have changed. `same` says for each path whether it is unchanged.
     pub fn readdress(&mut self, now: Mono, same: &[bool]) {
         let mut old = std::mem::take(&mut self.paths).into_iter();
         self.paths =
@@ -411,12 +411,12 @@ impl Association {
         }
     }
 
-    /// The silence after which the peer is dead.
+    /// Returns the silence after which the peer is declared dead.
     pub fn deadtime(&self) -> Duration {
         self.timers.deadtime
     }
 
-    /// What an operator wants to know of the paths.
+    /// Returns the status of each path.
     pub fn paths(&self) -> Vec<PathStatus> {
         let status = |(n, path): (usize, &Path)| PathStatus {
             works: path.works,
@@ -427,7 +427,7 @@ impl Association {
     }
 }
 
-/// Buffers that outlive a datagram.
+/// Buffers that are reused between datagrams.
 #[derive(Debug)]
 pub(crate) struct Scratch {
     body: Vec<u8>,

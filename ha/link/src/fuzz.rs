@@ -1,4 +1,4 @@
-//! For tests/fuzz: bytes from somebody without the key, and from a peer that has it and speaks nonsense.
+//! A fuzz target for tests/fuzz: input from a sender without the key, and from a peer that has the key but sends garbage.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,14 +8,14 @@ use base::{Incarnation, Mono, NodeId};
 
 use crate::{ClusterKey, Cx, Event, LinkConfig, Links, Peer, Timers};
 
-/// Datagrams that may be the answer to one; more would never end.
+/// The maximum number of datagrams sent in reply to one. More indicates an endless loop.
 const ANSWERS_MAX: usize = 4096;
 
 fn address(id: u32) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, id as u8], 5405))
 }
 
-/// Two nodes that are connected, and everything that was sent until then.
+/// Two connected nodes, and a recording of all datagrams that they have exchanged.
 struct World {
     now: Mono,
     random: SeededRandom,
@@ -42,7 +42,7 @@ impl World {
         world
     }
 
-    /// Brings what each sends to the other one.
+    /// Delivers each node's datagrams to the other.
     fn carry(&mut self) {
         let mut cx = Cx { now: self.now, entropy: &mut self.random };
         for n in (0..8).map(|n| n % 2) {
@@ -53,7 +53,7 @@ impl World {
         }
     }
 
-    /// Gives the first node a datagram; how many it sends then, and what it tells.
+    /// Passes a datagram to the first node. Returns the number of datagrams that it sends in reply, and its events.
     fn hit(&mut self, bytes: &[u8]) -> (usize, Vec<Event>) {
         let mut cx = Cx { now: self.now, entropy: &mut self.random };
         let [target, _] = &mut self.links;
@@ -66,7 +66,7 @@ impl World {
         (answers, std::iter::from_fn(|| target.poll_event()).collect())
     }
 
-    /// The two still understand each other.
+    /// Whether the two nodes can still exchange a message.
     fn is_whole(&mut self) -> bool {
         let mut cx = Cx { now: self.now, entropy: &mut self.random };
         let sent = self.links[1].send(&mut cx, NodeId(1), b"still here");
@@ -76,17 +76,17 @@ impl World {
     }
 }
 
-/// Reads `input` as datagrams, each after a byte that says what it is and two with its length, and gives them to a node that is
-/// connected. Nothing may panic. Without the key nothing happens, nothing is answered but a recorded question with the answer that
-/// it had, and the two nodes still talk.
+/// Interprets `input` as datagrams, each preceded by a type byte and a two-byte length, and passes them to a connected node.
+/// Nothing may panic. Input made without the key must cause no events and must not break the link. It gets no reply, except that
+/// a replayed request gets its original reply.
 ///
-/// | byte | the datagram |
+/// | byte | datagram |
 /// |---|---|
-/// | 0 | as it stands |
-/// | 1 | a handshake's, with a right code behind it |
-/// | 2 | a body that the peer sealed |
-/// | 3 | none: so many milliseconds pass |
-/// | 4 | one that was sent before: the length is its number |
+/// | 0 | the raw bytes |
+/// | 1 | a handshake datagram with a valid authentication code appended |
+/// | 2 | a body that the peer has encrypted |
+/// | 3 | none: `length` milliseconds pass |
+/// | 4 | a replay of the recorded datagram with index `length` |
 pub fn fuzz(input: &[u8]) {
     let mut world = World::new();
     let (mut rest, mut trusted) = (input, false);
@@ -141,7 +141,7 @@ mod tests {
                 let len = random.below(len_max) as u16;
                 let mut bytes = vec![0; usize::from(len)];
                 random.fill(&mut bytes);
-                // Mostly small numbers, so that much of it is nearly right.
+                // Use mostly small values, so that much of the input is nearly valid.
                 bytes.iter_mut().for_each(|b| *b = if *b < 200 { *b % 3 } else { *b });
                 if kind == 0 && len > 0 {
                     bytes[0] = 0x50 + random.below(8) as u8;

@@ -1,4 +1,4 @@
-//! The way in: segments in any order become the stream, and the stream becomes messages.
+//! The receive side: reorders segments into a stream, and splits the stream into messages.
 
 use std::collections::VecDeque;
 
@@ -6,24 +6,24 @@ use crate::MESSAGE_BYTES_MAX;
 use crate::outgoing::Kind;
 use crate::wire::{Acknowledged, WINDOW_MAX};
 
-/// The peer sent what no peer sends.
+/// The peer has violated the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Breach;
 
 #[derive(Debug, Default)]
 pub(crate) struct Incoming {
-    /// The segment that the stream waits for.
+    /// The sequence number of the next expected segment.
     next: u64,
-    /// Segments from `next` on that came before it; the first place is always empty.
+    /// Segments that arrived out of order, indexed from `next`. The first slot is always empty.
     ahead: VecDeque<Option<Vec<u8>>>,
     head: [u8; 4],
     head_len: usize,
-    /// The piece that began, and how long it will be.
+    /// The partly received message: its kind, its total length, and the bytes so far.
     piece: Option<(Kind, usize, Vec<u8>)>,
 }
 
 impl Incoming {
-    /// A segment came. Returns whether it was the one the stream waited for.
+    /// Accepts a segment. Returns whether it was the next expected one.
     pub fn take(
         &mut self,
         sequence: u64,
@@ -92,12 +92,12 @@ impl Incoming {
         }
     }
 
-    /// Whether segments are missing before some that came.
+    /// Whether any segment is missing before one that has arrived.
     pub fn has_gap(&self) -> bool {
         !self.ahead.is_empty()
     }
 
-    /// What is there.
+    /// Returns the acknowledgement for the segments received so far.
     pub fn there(&self) -> Acknowledged {
         let mut there = Acknowledged { next: self.next, ..Acknowledged::default() };
         for (n, _) in self.ahead.iter().enumerate().filter(|(_, s)| s.is_some()) {

@@ -1,27 +1,28 @@
-//! Messages between the nodes of a cluster: authenticated, encrypted, in order, over one address a node or several. Sans-IO:
-//! datagrams in, datagrams out.
+//! Authenticated, encrypted and ordered messages between cluster nodes, over one or more addresses per node. This crate is
+//! sans-IO: it consumes and produces datagrams.
 //!
 //! ```text
 //!   send(peer, message) ─▶ numbered, cut to datagrams ─▶ sealed ─▶ poll_datagram ─▶ UDP, on the best path
 //!   handle_datagram ─▶ opened, replays dropped ─▶ acknowledged, put in order ─▶ Event::Message
 //! ```
 //!
-//! Between two lives of two nodes there is one *association*: made by a handshake that proves the cluster's key, and over when
-//! the peer was not heard on any path for the dead time, or began another life. Within an association every message that
-//! was taken arrives once and in order, or the association ends: there is no gap. Paths come and go without a trace above.
+//! Each pair of node incarnations has one *association*. It begins with a handshake that proves knowledge of the cluster key. It
+//! ends when the peer has been silent on all paths for `deadtime`, or starts a new incarnation. Within an association, every
+//! accepted message arrives exactly once and in order, or else the association ends, so there are no gaps. Path failures are
+//! transparent to the layers above.
 //!
-//! Whoever drives [`Links`] takes all events and all datagrams out after each call, and calls [`Links::tick`] at
+//! The caller must drain all events and datagrams from [`Links`] after each call, and must call [`Links::tick`] at
 //! [`Links::next_deadline`].
 //!
-//! | part | what it is |
+//! | module | purpose |
 //! |---|---|
-//! | `wire` | the datagrams, byte by byte |
-//! | `noise`, `replay` | the cluster's key, handshakes, sealing; which datagrams came already |
-//! | `outgoing`, `incoming` | messages to numbered segments and back: repetition, windows, order |
-//! | `path` | whether an address works in both directions, round trips |
-//! | `association` | these together, and new keys now and then |
+//! | `wire` | the datagram format |
+//! | `noise`, `replay` | the cluster key, handshakes and encryption; replay detection |
+//! | `outgoing`, `incoming` | conversion between messages and numbered segments: retransmission, windows, ordering |
+//! | `path` | whether an address works in both directions, and round-trip times |
+//! | `association` | combines these, and rekeys periodically |
 //! | `peer` | how an association begins and ends |
-//! | `links`, `shared` | all peers, and the queues to the outside |
+//! | `links`, `shared` | all peers, and the output queues |
 
 mod api;
 mod association;
