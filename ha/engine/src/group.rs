@@ -219,7 +219,8 @@ impl Group {
         }
     }
 
-    /// After [`News::Evicted`]: all that this member had is given up. It is one again then, without it.
+    /// The response to [`News::Evicted`]: confirms that this member has released all its state. It then rejoins without that
+    /// state.
     pub fn released(&self) {
         let name = self.name.clone();
         self.inbox.put(Box::new(move |driver, cx| driver.node.released(cx, &name)));

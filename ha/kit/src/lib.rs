@@ -1,6 +1,6 @@
-//! For tests and measurements: lock managers of several nodes in one process, with their threads and encrypted connections, on addresses of
-//! the loopback device. In place of a cluster, the caller says who is lost, and who is fenced. And [`services`]: random
-//! configurations of services.
+//! Support for tests and benchmarks: the lock managers of several nodes in one process, with their threads and encrypted
+//! connections, on loopback addresses. There is no real cluster, so the caller declares which nodes are lost and fenced. The
+//! crate also has [`services`]: a generator of random service configurations.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod services;

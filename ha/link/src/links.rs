@@ -1,4 +1,4 @@
-//! The machine: which peer a datagram is for, and whose turn it is to send.
+//! The top-level link state machine, which routes incoming datagrams to peers and takes turns among them when sending.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,19 +13,19 @@ use crate::shared::Shared;
 use crate::wire::{self, Farewell, Packet};
 use crate::{Cx, Datagram, Event, LinkConfig, MESSAGE_BYTES_MAX, PeerStatus, SendError};
 
-/// See the crate.
+/// One node's links to all its peers. The crate documentation describes how to drive it.
 #[derive(Debug)]
 pub struct Links {
     shared: Shared,
     peers: Vec<Peer>,
-    /// Who may send next.
+    /// The round-robin position among the peers for sending.
     turn: usize,
     scratch: Scratch,
     foreign: u64,
 }
 
 impl Links {
-    /// Links to every peer of `config`; they begin to call at once.
+    /// Creates the links to every peer in `config`. They start connecting immediately.
     pub fn new(cx: &mut Cx<'_>, config: LinkConfig) -> Self {
         let secret = Secret::new(config.key, config.cluster);
         let index = cx.entropy.next_u64() as u32;
@@ -35,8 +35,8 @@ impl Links {
         links
     }
 
-    /// A datagram came to this node's address `path`. Whatever it holds. Who sent it is told by its seal alone: `_from` can be
-    /// forged, and answers go to the configured addresses.
+    /// Handles an untrusted datagram that arrived at the local address with index `path`. Only its authentication identifies the
+    /// sender, because `_from` can be forged. Replies go to the configured addresses.
     pub fn handle_datagram(&mut self, cx: &mut Cx<'_>, path: usize, _from: SocketAddr, bytes: &[u8]) {
         self.expire(cx);
         match wire::parse(bytes) {
@@ -60,7 +60,8 @@ impl Links {
         }
     }
 
-    /// The machine at `to` refuses what this node sends there from its address `path`: nobody listens (ICMP's port unreachable).
+    /// Reports that the host at `to` refuses datagrams from the local address `path` because nothing listens there (ICMP port
+    /// unreachable).
     pub fn refused(&mut self, cx: &mut Cx<'_>, path: usize, to: SocketAddr) {
         self.expire(cx);
         if let Some(peer) = self.peers.iter_mut().find(|peer| peer.addresses.get(path) == Some(&to)) {
@@ -84,14 +85,15 @@ impl Links {
         Ok(())
     }
 
-    /// After a pause, neither a message nor what waited in the socket revives an association that is over.
+    /// Expires dead associations first, so that after a stall neither a message nor a datagram buffered in the socket can revive
+    /// one.
     fn expire(&mut self, cx: &mut Cx<'_>) {
         if self.peers.iter().any(|peer| peer.dead_at() <= cx.now) {
             self.tick(cx);
         }
     }
 
-    /// Time has passed.
+    /// Handles expired timers.
     pub fn tick(&mut self, cx: &mut Cx<'_>) {
         self.shared.tick(cx.now);
         for peer in &mut self.peers {
@@ -100,13 +102,13 @@ impl Links {
         }
     }
 
-    /// When [`Links::tick`] is wanted at the latest.
+    /// Returns the latest time at which [`Links::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
         let peers = self.peers.iter().map(Peer::deadline).min();
         peers.unwrap_or(Mono::NEVER).min(self.shared.deadline())
     }
 
-    /// The next datagram to send. To be called until there is none, after whatever else was called.
+    /// Returns the next datagram to send. After any other call, call this until it returns `None`.
     pub fn poll_datagram(&mut self, cx: &mut Cx<'_>) -> Option<Datagram> {
         if let Some(datagram) = self.shared.next_datagram() {
             return Some(datagram);
@@ -123,12 +125,12 @@ impl Links {
         None
     }
 
-    /// What happened, in order.
+    /// Returns the next event, in order.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.shared.next_event()
     }
 
-    /// The configuration has other peers; associations with those that stay go on, also where their addresses change.
+    /// Replaces the set of peers. Associations with the remaining peers continue, even if their addresses change.
     pub fn set_peers(&mut self, cx: &mut Cx<'_>, peers: Vec<crate::Peer>) {
         let (stay, gone) = std::mem::take(&mut self.peers)
             .into_iter()
@@ -154,55 +156,57 @@ impl Links {
         }
     }
 
-    /// Says good-bye: peers learn at once that this life is over. There are no events after it; datagrams there are, which should
-    /// still be sent, and which are repeated for a dead time if the links live on.
+    /// Closes all links, so that the peers learn immediately that this incarnation has ended. No further events follow. The
+    /// caller should still send the remaining datagrams, which are repeated for `deadtime` if the links are still driven.
     pub fn close(&mut self, cx: &mut Cx<'_>) {
         for mut peer in std::mem::take(&mut self.peers) {
             peer.part(cx.now, &mut self.shared, Farewell::Closing);
         }
     }
 
-    /// When the last datagram left that `peer` is known to have heard, and the silence after which it counts this node as dead: both
-    /// together are later than that, whatever is lost from now on. None: there is no association, or nothing came back yet.
+    /// Returns the send time of the last datagram that `peer` is known to have received, and the peer's `deadtime`. The peer's
+    /// timeout cannot expire before their sum, whatever is lost from now on. Returns `None` if there is no association or nothing
+    /// has been echoed yet.
     pub fn heard_by(&self, peer: NodeId) -> Option<(Mono, Duration)> {
         let association = self.peers.iter().find(|p| p.id == peer)?.association.as_ref()?;
         Some((association.heard_by_peer()?, association.deadtime()))
     }
 
-    /// When that life of `peer` counts as dead, if nothing comes; none where it does already.
+    /// Returns the time at which this incarnation of `peer` is declared dead unless a datagram arrives, or `None` if it already
+    /// has been.
     pub fn dead_at(&self, peer: NodeId, incarnation: Incarnation) -> Option<Mono> {
         let association = self.peers.iter().find(|p| p.id == peer)?.association.as_ref()?;
         (association.incarnation == incarnation).then(|| association.dead_at())
     }
 
-    /// Whether everything that was sent has arrived, or its association is over.
+    /// Whether every message has been acknowledged, or its association has ended.
     pub fn is_flushed(&self) -> bool {
         self.peers.iter().filter_map(|peer| peer.association.as_ref()).all(|a| a.outgoing.waiting() == 0)
     }
 
-    /// What an operator wants to know of each peer.
+    /// Returns the status of each peer.
     pub fn status(&self) -> Vec<PeerStatus> {
         self.peers.iter().map(Peer::status).collect()
     }
 
-    /// Datagrams that came from no peer: another cluster's, with another key, or noise.
+    /// Counts the datagrams that came from no peer: from another cluster, with another key, or garbage.
     pub fn foreign(&self) -> u64 {
         self.foreign
     }
 
-    /// Handshakes that were computed: only who has the key brings a node to it.
+    /// Counts the handshakes computed. Only a sender that has the key can cause one.
     pub fn handshakes(&self) -> u64 {
         self.shared.handshakes
     }
 
-    /// For [`crate::fuzz`]: the bytes, and the code that somebody with the key puts behind them.
+    /// For [`crate::fuzz`]: returns `bytes` with a valid authentication code appended.
     #[cfg(feature = "fuzzing")]
     pub(crate) fn with_code(&mut self, bytes: &[u8]) -> Vec<u8> {
         let code = self.shared.secret.code(bytes);
         [bytes, &code].concat()
     }
 
-    /// For [`crate::fuzz`]: a datagram with any body, sealed for the first peer.
+    /// For [`crate::fuzz`]: encrypts an arbitrary body for the first peer.
     #[cfg(feature = "fuzzing")]
     pub(crate) fn sealed(&mut self, body: &[u8]) -> Option<Vec<u8>> {
         self.peers.first_mut()?.association.as_mut()?.seal(body)

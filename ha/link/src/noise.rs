@@ -1,8 +1,9 @@
-//! Keys: the code that proves the cluster's key, the Noise handshake, and sealing.
+//! The link's cryptography: the authentication code that proves the cluster key, the Noise handshake, and datagram encryption.
 //!
-//! The handshake is `NNpsk0` (The Noise Protocol Framework, revision 34, 9): both ends prove the cluster's key, and the keys of
-//! a past association cannot be computed from it. Cluster, nodes and token are in the prologue. Noise would take its randomness
-//! from the system; here it gets bytes that were drawn from [`Entropy`] before, so that a simulation replays.
+//! The handshake is `NNpsk0` (The Noise Protocol Framework, revision 34, section 9). Both ends prove that they have the cluster
+//! key, and the keys of a past association cannot be derived from that key. The prologue contains the cluster, the nodes and the
+//! token. Noise normally takes randomness from the system. Here it gets bytes drawn from [`Entropy`] beforehand, so that
+//! simulations are reproducible.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::{ClusterKey, Timers};
 const PATTERN: &str = "Noise_NNpsk0_25519_ChaChaPoly_BLAKE2s";
 const LABEL: &[u8] = b"plinth link 1";
 
-/// Bytes that were drawn for one ephemeral key.
+/// The random bytes for one ephemeral key.
 #[derive(Clone)]
 struct Drawn(Option<[u8; 32]>);
 
@@ -46,8 +47,8 @@ impl CryptoResolver for Drawn {
     }
 }
 
-/// One end of a handshake by which both prove that they have `key`; `begins` for who speaks first. Both ends have to give the
-/// same `prologue`. None only where `entropy` has nothing to give.
+/// Creates one end of a handshake in which both ends prove that they have `key`. `begins` selects the initiator. Both ends must
+/// use the same `prologue`. Returns `None` only if `entropy` has nothing to give.
 pub fn handshake(
     key: &ClusterKey,
     entropy: &mut dyn Entropy,
@@ -62,14 +63,14 @@ pub fn handshake(
     if begins { builder.build_initiator() } else { builder.build_responder() }.ok()
 }
 
-/// What each end tells the other within the handshake.
+/// The payload that each end sends in the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
-    /// Datagrams to the speaker name this index.
+    /// The key index that datagrams to the sender must carry.
     pub index: u32,
-    /// The speaker's life.
+    /// The sender's incarnation.
     pub incarnation: Incarnation,
-    /// The times that the speaker's configuration has, in whole milliseconds.
+    /// The sender's configured timers, in whole milliseconds.
     pub timers: Timers,
 }
 
@@ -98,20 +99,20 @@ impl Hello {
     }
 }
 
-/// What a handshake is about; both ends have to mean the same.
+/// The context that a handshake is bound to. It must be identical at both ends.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Purpose {
-    /// Who began.
+    /// The initiator.
     pub from: NodeId,
-    /// With whom.
+    /// The responder.
     pub to: NodeId,
-    /// The association that comes of it, or that gets new keys.
+    /// The association that is being created or rekeyed.
     pub association: u64,
-    /// 0 for the first keys, then one more each time.
+    /// 0 for the first keys, and incremented for each rekey.
     pub generation: u64,
 }
 
-/// The cluster's key, and what follows from it.
+/// The cluster key and the key derived from it.
 pub(crate) struct Secret {
     key: ClusterKey,
     cluster: String,
@@ -134,14 +135,14 @@ impl Secret {
         Secret { key, cluster, code_key, hash }
     }
 
-    /// The code of a datagram of the handshake.
+    /// Computes the authentication code of a handshake datagram.
     pub fn code(&mut self, covered: &[u8]) -> [u8; CODE] {
         let mut out = [0; 32];
         self.hash.hmac(&self.code_key, covered, &mut out);
         std::array::from_fn(|i| out[i])
     }
 
-    /// Whether the sender of `covered` has the key.
+    /// Whether `code` proves that the sender of `covered` has the key.
     pub fn is_code(&mut self, covered: &[u8], code: &[u8; CODE]) -> bool {
         self.code(covered).ct_eq(code).into()
     }
@@ -156,7 +157,7 @@ impl Secret {
         handshake(&self.key, entropy, &prologue, begins)
     }
 
-    /// The first message of a handshake.
+    /// Builds the first handshake message.
     pub fn begin(
         &self,
         entropy: &mut dyn Entropy,
@@ -169,7 +170,7 @@ impl Secret {
         (n == NOISE).then_some((Begun { noise, own: own.index }, message))
     }
 
-    /// The second message, in answer to the first one.
+    /// Processes the first handshake message and builds the second.
     pub fn accept(
         &self,
         entropy: &mut dyn Entropy,
@@ -191,7 +192,7 @@ impl Secret {
 /// A handshake that waits for its second message.
 pub(crate) struct Begun {
     noise: HandshakeState,
-    /// The index that was offered.
+    /// The key index that this end offered.
     pub own: u32,
 }
 
@@ -202,7 +203,7 @@ impl std::fmt::Debug for Begun {
 }
 
 impl Begun {
-    /// The second message came.
+    /// Completes the handshake with the second message.
     pub fn finish(mut self, second: &[u8; NOISE]) -> Option<(Keys, Hello)> {
         let mut theirs = [0; HELLO];
         self.noise.read_message(second, &mut theirs).ok().filter(|n| *n == HELLO)?;
@@ -212,10 +213,10 @@ impl Begun {
     }
 }
 
-/// The keys of both directions.
+/// The session keys for both directions.
 pub(crate) struct Keys {
     noise: StatelessTransportState,
-    /// What the peer's datagrams name.
+    /// The key index that the peer's datagrams carry.
     pub own: u32,
     theirs: u32,
 }
@@ -227,7 +228,7 @@ impl std::fmt::Debug for Keys {
 }
 
 impl Keys {
-    /// A datagram. No number is used twice with the same keys.
+    /// Encrypts `body` into a datagram. `number` must never repeat for the same keys.
     pub fn seal(&self, number: u64, body: &[u8]) -> Option<Vec<u8>> {
         let head = wire::sealed_head(self.theirs, number);
         let mut datagram = vec![0; SEALED_HEAD + body.len() + CODE];
@@ -238,7 +239,7 @@ impl Keys {
         Some(datagram)
     }
 
-    /// The body of a datagram, where the peer sealed it.
+    /// Decrypts a datagram and returns its body, if it is authentic.
     pub fn open<'a>(
         &self,
         number: u64,

@@ -1,14 +1,14 @@
-//! The way out of an association: messages become one stream of bytes, the stream is cut into numbered segments when they
-//! first leave, and each segment is repeated until the peer has it.
+//! The send side of an association. Messages form one byte stream, which is cut into numbered segments when it is first sent.
+//! Each segment is retransmitted until the peer acknowledges it.
 //!
 //! ```text
 //!   bytes:     |------- sent, not all acknowledged -------|---- not sent ----|
 //!   segments:   flying  arrived  lost  flying  flying
 //! ```
 //!
-//! A small message leaves as a segment of its own at once; what waits while the window is closed is gathered into full ones. A
-//! segment is lost when some that left after it arrived (as RFC 9002 6.1.1), or when nothing arrived for the repetition time. The
-//! window grows and shrinks as TCP's does (RFC 5681).
+//! A small message is sent immediately as its own segment. Data that queues while the window is closed is coalesced into full
+//! segments. A segment counts as lost once several later ones have arrived (as in RFC 9002 6.1.1), or if nothing is acknowledged
+//! within the retransmission timeout. The congestion window grows and shrinks like TCP's (RFC 5681).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,20 +20,20 @@ use crate::wire::{Acknowledged, SEGMENT_BYTES_MAX, WINDOW_MAX};
 
 const WINDOW_FIRST: usize = 32;
 const WINDOW_MIN: usize = 4;
-/// Segments that may overtake one before it counts as lost.
+/// The number of later segments that must overtake a segment before it counts as lost.
 const OVERTAKEN: u64 = 3;
-/// The repetition time is doubled so often at most.
+/// The maximum number of times that the retransmission timeout is doubled.
 const BACKOFF_MAX: u32 = 4;
-/// An empty queue gives memory beyond this back.
+/// An empty queue frees its buffer if that is larger than this.
 const KEPT_BYTES: usize = 64 * 1024;
 
-/// What is in a piece of the stream.
+/// The type of a record in the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Message = 0,
-    /// The first message of a handshake for new keys.
+    /// The first message of a rekey handshake.
     Begin = 1,
-    /// The second one.
+    /// The second message of a rekey handshake.
     Accept = 2,
 }
 
@@ -46,37 +46,37 @@ enum State {
 
 #[derive(Clone, Copy, Debug)]
 struct Segment {
-    /// Its first byte in the stream.
+    /// The stream offset of the segment's first byte.
     start: u64,
     len: usize,
     state: State,
-    /// Its place among all that left, repetitions too.
+    /// The segment's position in transmission order, counting retransmissions.
     order: u64,
 }
 
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     bytes: VecDeque<u8>,
-    /// The place of `bytes[0]` in the stream.
+    /// The stream offset of `bytes[0]`.
     base: u64,
     segments: VecDeque<Segment>,
-    /// The number of `segments[0]`.
+    /// The sequence number of `segments[0]`.
     first: u64,
     flying: usize,
     lost: usize,
     order: u64,
     window: usize,
-    /// Above this the window grows slowly.
+    /// The slow start threshold, above which the window grows slowly.
     threshold: usize,
     credit: usize,
-    /// What left before this belongs to a loss that was answered already.
+    /// The window has already been reduced for losses of segments sent up to this position.
     recovery: u64,
-    /// Up to this segment the order of leaving is not that of the numbers.
+    /// Up to this sequence number, transmission order differs from sequence order.
     repeated: u64,
     backoff: u32,
-    /// When all that flies counts as lost.
+    /// The time at which all segments in flight count as lost.
     repeat_at: Mono,
-    /// Segments that left a second time.
+    /// The number of retransmitted segments.
     pub repetitions: u64,
 }
 
@@ -101,17 +101,17 @@ impl Outgoing {
         }
     }
 
-    /// Bytes that the peer has not acknowledged.
+    /// Returns the number of bytes that the peer has not acknowledged.
     pub fn waiting(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Whether a message of `len` bytes may be taken.
+    /// Whether the queue has space for a message of `len` bytes.
     pub fn has_room(&self, len: usize) -> bool {
         self.bytes.len() + 4 + len <= QUEUE_BYTES_MAX
     }
 
-    /// Takes a piece of the stream.
+    /// Appends a record to the stream.
     pub fn push(&mut self, kind: Kind, bytes: &[u8]) {
         let head = (kind as u32) << 24 | bytes.len() as u32;
         self.bytes.extend(head.to_le_bytes());
@@ -122,13 +122,13 @@ impl Outgoing {
         self.segments.back().map_or(self.base, |s| s.start + s.len as u64)
     }
 
-    /// Whether [`Outgoing::next`] has something.
+    /// Whether [`Outgoing::next`] has a segment to send.
     pub fn is_ready(&self) -> bool {
         let uncut = self.base + self.bytes.len() as u64 > self.cut_until();
         self.flying < self.window && (self.lost > 0 || (uncut && self.segments.len() < WINDOW_MAX))
     }
 
-    /// The next segment to send, its bytes in `out`.
+    /// Copies the next segment to send into `out`, and returns its sequence number.
     pub fn next(&mut self, now: Mono, timeout: Duration, out: &mut Vec<u8>) -> Option<u64> {
         if !self.is_ready() {
             return None;
@@ -163,7 +163,7 @@ impl Outgoing {
         Some(self.first + index as u64)
     }
 
-    /// What the peer has. `false` where it claims what never left.
+    /// Processes an acknowledgement. Returns false if it covers segments that were never sent.
     pub fn acknowledged(&mut self, now: Mono, timeout: Duration, there: &Acknowledged) -> bool {
         let end = self.first + self.segments.len() as u64;
         if there.next > end {
@@ -201,7 +201,7 @@ impl Outgoing {
         true
     }
 
-    /// Counts a segment that arrived; its order where that is news.
+    /// Accounts for an acknowledged segment. Returns its transmission order, or 0 if it was already acknowledged.
     fn arrived(&mut self, state: State, order: u64, newly: &mut usize) -> u64 {
         match state {
             State::Flying => self.flying -= 1,
@@ -213,7 +213,7 @@ impl Outgoing {
     }
 
     fn grow(&mut self, newly: usize) {
-        // A window that was not needed says nothing about the network.
+        // An underused window says nothing about the network's capacity.
         if self.flying + newly < self.window / 2 {
             return;
         }
@@ -246,12 +246,12 @@ impl Outgoing {
         }
     }
 
-    /// When [`Outgoing::tick`] is wanted.
+    /// Returns the time at which [`Outgoing::tick`] must be called.
     pub fn deadline(&self) -> Mono {
         self.repeat_at
     }
 
-    /// Nothing came for the repetition time: whether all that flies was given up.
+    /// Handles the retransmission timeout. Returns whether all segments in flight were declared lost.
     pub fn tick(&mut self, now: Mono) -> bool {
         if now < self.repeat_at {
             return false;
@@ -262,7 +262,7 @@ impl Outgoing {
         true
     }
 
-    /// The path changed: all that flies is sent again there.
+    /// Retransmits everything in flight, because the path has changed.
     pub fn moved(&mut self) {
         self.threshold = WINDOW_MAX;
         self.again(WINDOW_FIRST);

@@ -1,7 +1,7 @@
-//! One path of an association: whether it works in both directions, and how long a round takes.
+//! One path of an association: whether it works in both directions, and its round-trip time.
 //!
-//! Each datagram names the newest stamp that its sender heard on the path, and how long ago. So an end knows two silences: its own,
-//! and the one that the peer complains of. A path works while both are short.
+//! Each datagram echoes the newest timestamp that its sender has received on the path, and says how long ago that was. Each end
+//! therefore knows how long both directions have been silent. A path works while both silences are short.
 
 use std::time::Duration;
 
@@ -10,47 +10,48 @@ use base::Mono;
 use crate::Timers;
 use crate::wire::Body;
 
-/// Added to the repetition time for an acknowledgement that waits to ride along.
+/// How long an acknowledgement waits to be piggybacked. This is added to the retransmission timeout.
 pub(crate) const ACK_DELAY: Duration = Duration::from_millis(5);
 const TIMEOUT_MIN: Duration = Duration::from_millis(10);
-/// What waited in the socket of a peer that stood still looks like a slow network: nothing waits longer for that.
+/// The cap on the retransmission timeout. Datagrams that queued in a stalled peer's socket look like a slow network, which must
+/// not inflate the timeout further.
 const TIMEOUT_MAX: Duration = Duration::from_millis(250);
 
-/// A machine that refuses datagrams for so long, and at least two keepalives, has no node any more.
+/// If a host refuses datagrams for this long, and for at least two heartbeat intervals, its node has exited.
 const REFUSAL: Duration = Duration::from_millis(300);
 
-/// Silence after which a path is left: some keepalives, and well before the peer counts as dead.
+/// Returns the silence after which a path is abandoned: a few heartbeats, and well before the peer is declared dead.
 pub(crate) fn patience(timers: &Timers) -> Duration {
     (timers.keepalive * 4).min(timers.deadtime / 2)
 }
 
 #[derive(Debug)]
 pub(crate) struct Path {
-    /// When something came on it last.
+    /// When the last datagram arrived on this path.
     pub heard: Mono,
-    /// The newest stamp that came, 0 for none, and when that was.
+    /// The newest timestamp received, or 0 if there is none. `stamp_at` is its arrival time.
     stamp: u64,
     stamp_at: Mono,
-    /// The newest of our stamps that came back.
+    /// The newest of our timestamps that the peer has echoed.
     echo: u64,
-    /// The silence that the peer complained of last.
+    /// The silence that the peer last reported for this path.
     complaint: Duration,
     pub works: bool,
-    /// A segment was given up on it then; cleared by a later stamp that comes back.
+    /// When a segment timed out on this path. Cleared when a later timestamp is echoed.
     doubt: Option<Mono>,
-    /// When the machine refused datagrams here first and last, since anything was heard of the peer.
+    /// The first and last time that the host refused datagrams on this path since the peer was last heard.
     refused: Option<(Mono, Mono)>,
-    /// When there was last a reason not to go here.
+    /// The last time that the path was not good.
     bad: Mono,
-    /// Round trip and its deviation, smoothed (RFC 6298).
+    /// The smoothed round-trip time and its deviation (RFC 6298).
     rtt: Option<(Duration, Duration)>,
-    /// When the next sign of life is due, and whether one has to leave.
+    /// When the next heartbeat is due. `owed` says whether one must be sent now.
     pub keepalive_at: Mono,
     pub owed: bool,
 }
 
 impl Path {
-    /// A path that nothing is known of.
+    /// Creates a path whose state is unknown.
     pub fn new(now: Mono) -> Self {
         Path {
             heard: now,
@@ -68,7 +69,7 @@ impl Path {
         }
     }
 
-    /// A datagram came on it.
+    /// Records a datagram that arrived on this path.
     pub fn heard(&mut self, now: Mono, timers: &Timers, body: &Body<'_>) {
         self.heard = now;
         if body.stamp > self.stamp {
@@ -99,67 +100,67 @@ impl Path {
         });
     }
 
-    /// The newest stamp of this end that came back; 0 for none.
+    /// Returns the newest of this end's timestamps that the peer has echoed, or 0 if there is none.
     pub fn echo(&self) -> u64 {
         self.echo
     }
 
-    /// The round trip, where it is known.
+    /// Returns the round-trip time, if it has been measured.
     pub fn round_trip(&self) -> Option<Duration> {
         self.rtt.map(|(rtt, _)| rtt)
     }
 
-    /// How long a segment may take until its acknowledgement is here.
+    /// Returns the retransmission timeout.
     pub fn timeout(&self, timers: &Timers) -> Duration {
         let known = self.rtt.map_or(timers.keepalive, |(rtt, deviation)| rtt + deviation * 4);
         known.min(timers.deadtime / 2).min(TIMEOUT_MAX).max(TIMEOUT_MIN) + ACK_DELAY
     }
 
-    /// Whether messages should go here.
+    /// Whether the path is fit to carry messages.
     pub fn is_good(&self) -> bool {
         self.works && self.doubt.is_none()
     }
 
-    /// Whether the path has been good for a dead time.
+    /// Whether the path has been good for `deadtime`.
     pub fn is_settled(&self, now: Mono, timers: &Timers) -> bool {
         self.is_good() && now.since(self.bad) >= timers.deadtime
     }
 
-    /// A segment was given up here.
+    /// Records that a segment timed out on this path.
     pub fn doubt(&mut self, now: Mono) {
         self.bad = now;
         self.doubt.get_or_insert(now);
     }
 
-    /// The peer's machine says that nobody listens there. Anybody can say that in its name: it counts only where the peer says
-    /// nothing.
+    /// Records that the peer's host reports that nothing listens on this path. Anyone can forge such a report, so it counts only
+    /// while the peer is silent.
     pub fn refused(&mut self, now: Mono) {
         let (first, _) = self.refused.unwrap_or((now, now));
         self.refused = Some((first, now));
     }
 
-    /// The peer was heard, here or elsewhere.
+    /// Clears the refusals, because the peer has been heard on some path.
     pub fn revive(&mut self) {
         self.refused = None;
     }
 
-    /// Nobody has listened there for long enough.
+    /// Whether the host has refused datagrams on this path for long enough.
     pub fn is_closed(&self, timers: &Timers) -> bool {
         self.refused.is_some_and(|(first, last)| last.since(first) >= REFUSAL.max(timers.keepalive * 2))
     }
 
-    /// Nothing came for too long.
+    /// Marks the path as down after too long a silence.
     pub fn fall_silent(&mut self, now: Mono) {
         (self.works, self.bad) = (false, now);
     }
 
-    /// When the path is left, if nothing comes.
+    /// Returns the time at which the path is abandoned unless a datagram arrives.
     pub fn silent_at(&self, timers: &Timers) -> Mono {
         if self.works { self.heard + patience(timers) } else { Mono::NEVER }
     }
 
-    /// The fields of the next datagram on this path: its stamp, the echo and how long that was held. That datagram is a sign
-    /// of life.
+    /// Returns the timestamp, the echo and the echo's hold time for the next datagram on this path. That datagram counts as a
+    /// heartbeat.
     pub fn leave(&mut self, now: Mono, timers: &Timers) -> (u64, u64, u32) {
         self.owed = false;
         self.keepalive_at = now + timers.keepalive;

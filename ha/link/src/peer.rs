@@ -1,7 +1,8 @@
-//! One peer: how an association with it comes to be, and ends.
+//! One peer: how an association with it is established and ended.
 //!
-//! The node with the lower id calls, so that both opening at once make one association. What may be a replay is only a hint, and
-//! asks a fresh question at most; what changes anything has to carry the other end's latest random number.
+//! The node with the lower ID initiates, so that a simultaneous open creates only one association. A message that could be a
+//! replay is only a hint, and at most triggers a fresh challenge. A message that changes state must carry the other end's latest
+//! nonce.
 //!
 //! ```text
 //!   lower id                                  higher id
@@ -13,7 +14,7 @@
 //!   Up│ ── a sealed datagram ──────────────────▶ │Up   the candidate replaces what was there
 //! ```
 //!
-//! Nothing is repeated on its own: a caller that has not got through calls again.
+//! Individual messages are not retransmitted. An initiator that gets no result starts again with a new call.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -26,7 +27,7 @@ use crate::shared::Shared;
 use crate::wire::{DATAGRAM_BYTES_MAX, Farewell, Plain};
 use crate::{Cx, Event, PeerStatus};
 
-/// Calls come further and further apart, up to so many keepalives.
+/// The interval between calls backs off up to this many heartbeat intervals.
 const CALL_KEEPALIVES_MAX: u32 = 4;
 
 #[derive(Debug)]
@@ -34,19 +35,19 @@ pub(crate) struct Peer {
     pub id: NodeId,
     pub addresses: Vec<SocketAddr>,
     pub association: Option<Box<Association>>,
-    /// Made by the peer's call, and not used by it yet.
+    /// An association that the peer has initiated but not used yet.
     candidate: Option<Box<Association>>,
-    /// The peer's latest life that was seen.
+    /// The highest incarnation of the peer seen so far.
     highest: Incarnation,
-    /// An earlier life that called after it.
+    /// An older incarnation that has tried to connect since then.
     refused: Option<Incarnation>,
-    /// What a fresh answer has to carry; another one after each.
+    /// The nonce that a fresh reply must carry. It changes after each use.
     challenge: u64,
     begun: Option<(Begun, u64)>,
     called_at: Mono,
     call_at: Mono,
     interval: Duration,
-    /// When it wants to be called, and when what there is with it ends: as of the last change.
+    /// The cached next deadline, and in `dead` the association's expiry, as of the last change.
     due: Mono,
     dead: Mono,
 }
@@ -77,7 +78,7 @@ impl Peer {
         shared.me < self.id
     }
 
-    /// Asks on every path for an association, where it is time to.
+    /// Requests an association on every path, if a call is due.
     fn call(&mut self, now: Mono, shared: &mut Shared) {
         if now < self.call_at {
             return;
@@ -95,7 +96,7 @@ impl Peer {
         self.interval = (self.interval * 2).min(shared.timers.keepalive * CALL_KEEPALIVES_MAX);
     }
 
-    /// A datagram of the handshake came; its code is right.
+    /// Handles a handshake datagram whose authentication code has been verified.
     pub fn handle_plain(&mut self, cx: &mut Cx<'_>, shared: &mut Shared, path: usize, said: &Plain) {
         let Some(&to) = self.addresses.get(path) else { return };
         match (said, self.calls(shared)) {
@@ -148,7 +149,7 @@ impl Peer {
                     self.establish(shared, Box::new(new.into_caller()));
                 }
             }
-            // A replay names an incarnation that this node has passed by now, or repeats what is still true.
+            // A replay either names an incarnation that this node has passed by now, or repeats what is still true.
             (Plain::Outdated { latest }, _) if Incarnation(*latest) > shared.incarnation => {
                 shared.event(Event::Outdated { peer: self.id, latest: Incarnation(*latest) });
             }
@@ -156,7 +157,7 @@ impl Peer {
         }
     }
 
-    /// Lives only get greater: an earlier one than the last is a leftover, or another node with the same id.
+    /// Checks the peer's incarnation. Incarnations only increase, so an older one is a leftover or another node with the same ID.
     fn is_current(
         &mut self,
         shared: &mut Shared,
@@ -168,7 +169,7 @@ impl Peer {
         if std::mem::replace(&mut self.refused, refused) != refused && !current {
             shared.event(Event::Refused { peer: self.id, incarnation, latest: self.highest });
         }
-        // While the later incarnation is connected, the caller is a second machine with the same id, and must not overtake it.
+        // While the later incarnation is connected, the caller is a second host with the same ID, and must not overtake it.
         if !current && self.association.is_none() {
             shared.say(self.id, path, to, &Plain::Outdated { latest: self.highest.0 });
         }
@@ -191,12 +192,12 @@ impl Peer {
         self.interval = shared.timers.keepalive;
     }
 
-    /// Whether sealed datagrams with that index are from this peer.
+    /// Whether encrypted datagrams with this key index belong to this peer.
     pub fn owns(&self, index: u32) -> bool {
         [&self.association, &self.candidate].into_iter().flatten().any(|a| a.owns(index))
     }
 
-    /// A sealed datagram came, and [`Peer::owns`] said yes.
+    /// Handles an encrypted datagram for which [`Peer::owns`] returned true.
     pub fn handle_sealed(
         &mut self,
         cx: &mut Cx<'_>,
@@ -220,7 +221,7 @@ impl Peer {
         }
     }
 
-    /// Its machine says that nobody listens at its address of that path.
+    /// Reports that nothing listens at the peer's address on `path`, according to its host.
     pub fn refused(&mut self, cx: &mut Cx<'_>, shared: &mut Shared, path: usize) {
         if let Some(association) = &mut self.association
             && let Err(over) = association.refused(cx.now, path)
@@ -254,7 +255,7 @@ impl Peer {
         self.call(cx.now, shared);
     }
 
-    /// Tells the peer that what there is with it is over.
+    /// Tells the peer that its association and any candidate have ended.
     pub fn part(&mut self, now: Mono, shared: &mut Shared, why: Farewell) {
         for association in [&mut self.association, &mut self.candidate].into_iter().flatten() {
             if let Some(bytes) = association.farewell(now, why) {
@@ -263,12 +264,13 @@ impl Peer {
         }
     }
 
-    /// When what there is with the peer ends, if nothing comes.
+    /// Returns the time at which the association or candidate expires unless a datagram arrives.
     pub fn dead_at(&self) -> Mono {
         self.dead
     }
 
-    /// To be called after whatever else was called: there are many peers, and one of them changes at a time.
+    /// Refreshes the cached deadlines, and must follow every other call. They are cached because there are many peers and only
+    /// one changes at a time.
     pub fn changed(&mut self) {
         let both = [&self.association, &self.candidate].into_iter().flatten();
         self.dead = both.map(|a| a.dead_at()).min().unwrap_or(Mono::NEVER);
@@ -286,7 +288,7 @@ impl Peer {
         self.call(cx.now, shared);
     }
 
-    /// When [`Peer::tick`] is wanted at the latest.
+    /// Returns the latest time at which [`Peer::tick`] must be called.
     pub fn deadline(&self) -> Mono {
         self.due
     }
@@ -297,7 +299,7 @@ impl Peer {
         Some(said)
     }
 
-    /// The peer has other addresses now.
+    /// Changes the peer's addresses.
     pub fn readdress(&mut self, now: Mono, addresses: Vec<SocketAddr>) {
         let same: Vec<_> =
             addresses.iter().enumerate().map(|(n, a)| self.addresses.get(n) == Some(a)).collect();

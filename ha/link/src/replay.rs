@@ -1,13 +1,13 @@
-//! Which datagrams came already.
+//! Replay detection for datagrams.
 
 const WORDS: usize = 32;
-/// Datagrams that may overtake one another; what is older counts as seen.
+/// The size of the reordering window. Older datagrams count as already seen.
 const SPAN: u64 = 64 * WORDS as u64;
 
-/// A window over the numbers of datagrams (as RFC 4303 3.4.3 has it).
+/// A sliding window over datagram numbers, as in RFC 4303 3.4.3.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Replay {
-    /// One more than the greatest number seen.
+    /// One more than the highest number seen.
     end: u64,
     seen: [u64; WORDS],
 }
@@ -17,16 +17,16 @@ impl Replay {
         ((number / 64) as usize % WORDS, 1 << (number % 64))
     }
 
-    /// Whether `number` has not come yet, for all that is known.
+    /// Whether `number` is known not to have been received yet.
     pub fn is_new(&self, number: u64) -> bool {
         let (word, bit) = Self::place(number);
         number >= self.end || (self.end - number <= SPAN - 64 && self.seen[word] & bit == 0)
     }
 
-    /// A datagram of that number was authentic.
+    /// Records the number of an authentic datagram.
     pub fn mark(&mut self, number: u64) {
         if number >= self.end {
-            // The words between the old end and the new one are used again.
+            // Clear the words between the old end and the new one for reuse.
             let (old, new) = (self.end.div_ceil(64), number / 64);
             let first = old.max((new + 1).saturating_sub(WORDS as u64));
             (first..=new).for_each(|word| self.seen[word as usize % WORDS] = 0);

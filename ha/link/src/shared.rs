@@ -1,4 +1,4 @@
-//! What the associations of one node share: its identity, its timers, and the queues to the outside.
+//! The state that all of a node's associations share: its identity, its timers and its output queues.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -10,13 +10,14 @@ use crate::noise::{Hello, Secret};
 use crate::wire::{self, Plain};
 use crate::{Datagram, Event, MESSAGE_BYTES_MAX, Timers};
 
-/// Datagrams of handshakes and good-byes that wait to be sent; more are lost, as on a network.
+/// The maximum number of queued handshake and close datagrams. Further ones are dropped, as a network might do.
 const DATAGRAMS_MAX: usize = 256;
 const KEEPALIVE_MIN: Duration = Duration::from_millis(1);
-/// Bytes of messages that nobody has taken yet; while there are more, segments are not taken in, and the peers slow down.
+/// The limit on received message bytes that the caller has not taken yet. Above it, segments are not accepted, which slows the
+/// peers down.
 const EVENT_BYTES_MAX: usize = 16 * MESSAGE_BYTES_MAX;
 
-/// A good-bye that is repeated, since no acknowledgement of it is awaited.
+/// A close notification. It is repeated because it is never acknowledged.
 #[derive(Debug)]
 struct Parting {
     peer: NodeId,
@@ -31,9 +32,9 @@ pub(crate) struct Shared {
     pub incarnation: Incarnation,
     pub timers: Timers,
     pub secret: Secret,
-    /// Handshakes that were computed, in part or whole: what costs a node something.
+    /// The number of handshakes computed, including partial ones. They are the expensive operation for a node.
     pub handshakes: u64,
-    /// The index that keys were given last.
+    /// The most recently assigned key index.
     index: u32,
     datagrams: VecDeque<Datagram>,
     partings: Vec<Parting>,
@@ -43,7 +44,7 @@ pub(crate) struct Shared {
 
 impl Shared {
     pub fn new(me: NodeId, incarnation: Incarnation, mut timers: Timers, secret: Secret, index: u32) -> Self {
-        // Without a keepalive in it the time would not pass.
+        // With a zero heartbeat interval, deadlines would never advance.
         timers.keepalive = timers.keepalive.max(KEEPALIVE_MIN);
         Shared {
             me,
@@ -59,18 +60,18 @@ impl Shared {
         }
     }
 
-    /// An index for new keys.
+    /// Allocates an index for new keys.
     fn next_index(&mut self) -> u32 {
         self.index = self.index.wrapping_add(1);
         self.index
     }
 
-    /// What this node says of itself in a handshake.
+    /// Builds this node's handshake payload.
     pub fn hello(&mut self) -> Hello {
         Hello { index: self.next_index(), incarnation: self.incarnation, timers: self.timers }
     }
 
-    /// Queues a datagram of the handshake.
+    /// Queues a handshake datagram.
     pub fn say(&mut self, peer: NodeId, path: usize, to: SocketAddr, said: &Plain) {
         let mut bytes = wire::plain(self.me, peer, said);
         let code = self.secret.code(&bytes);
@@ -88,7 +89,7 @@ impl Shared {
         self.datagrams.pop_front()
     }
 
-    /// Says this good-bye on every path now, and again for a dead time.
+    /// Sends a close notification on every path now, and repeats it for `deadtime`.
     pub fn part(&mut self, now: Mono, peer: NodeId, to: &[SocketAddr], bytes: &[u8]) {
         let datagrams: Vec<_> = to
             .iter()
@@ -134,7 +135,7 @@ impl Shared {
         Some(event)
     }
 
-    /// Whether further messages are taken in.
+    /// Whether there is space for more received messages.
     pub fn has_room(&self) -> bool {
         self.event_bytes <= EVENT_BYTES_MAX
     }

@@ -1,4 +1,4 @@
-//! The datagrams, byte by byte. All numbers are little-endian.
+//! The datagram format. All numbers are little-endian.
 //!
 //! ```text
 //! before there are keys:  kind 1 | from 4 | to 4 | fields | code 16        (the code proves the cluster's key)
@@ -13,32 +13,32 @@
 //!   body    stamp 8 | echo 8 | held 4 | next 8 | flags 1 | reason 1 or words 8 each | sequence 8 | segment
 //! ```
 //!
-//! A body says when it was sent (`stamp`), which stamp of the peer came last on the same path (`echo`) and how long ago
-//! that was (`held`, microseconds), and which segments are there: all before `next`, and those whose bit is set in the words.
+//! A body contains its send time (`stamp`), the peer's last timestamp received on the same path (`echo`), and the microseconds
+//! since that arrived (`held`). It acknowledges all segments before `next`, and those whose bit is set in the words.
 
 use base::NodeId;
 
-/// Bytes of a datagram at most: it passes any Ethernet, also within a tunnel.
+/// The maximum datagram size, which fits any Ethernet, even inside a tunnel.
 pub(crate) const DATAGRAM_BYTES_MAX: usize = 1400;
-/// Bytes of a code or tag.
+/// The size of an authentication code or tag.
 pub(crate) const CODE: usize = 16;
-/// Payload of a Noise message of the handshake.
+/// The size of a Noise handshake message's payload.
 pub(crate) const HELLO: usize = 24;
-/// A Noise message of the handshake: an ephemeral key, a payload, a tag.
+/// The size of a Noise handshake message: an ephemeral key, a payload and a tag.
 pub(crate) const NOISE: usize = 32 + HELLO + CODE;
-/// What stands before a sealed body, authenticated with it.
+/// The size of the header before an encrypted body. The header is authenticated with the body.
 pub(crate) const SEALED_HEAD: usize = 13;
-/// A body without any part.
+/// The size of a body without optional parts.
 const BODY_MIN: usize = 29;
-/// A body at most.
+/// The maximum size of a body.
 pub(crate) const BODY_BYTES_MAX: usize = DATAGRAM_BYTES_MAX - SEALED_HEAD - CODE;
-/// Bytes of a segment at most; beside it there is room for [`WORDS_BESIDE_MAX`] words.
+/// The maximum size of a segment, which leaves space for [`WORDS_BESIDE_MAX`] acknowledgement words.
 pub(crate) const SEGMENT_BYTES_MAX: usize = BODY_BYTES_MAX - BODY_MIN - 8 - 8 * WORDS_BESIDE_MAX;
-/// Words that fit beside a full segment.
+/// The number of acknowledgement words that fit alongside a full segment.
 const WORDS_BESIDE_MAX: usize = 4;
-/// Words of an acknowledgement at most.
+/// The maximum number of words in an acknowledgement.
 pub(crate) const WORDS_MAX: usize = 16;
-/// Segments that may be on their way at once: as many as an acknowledgement can name.
+/// The maximum number of segments in flight, which is as many as an acknowledgement can cover.
 pub(crate) const WINDOW_MAX: usize = 64 * WORDS_MAX;
 
 const _: () = assert!(BODY_MIN + 8 * WORDS_MAX + 8 <= BODY_BYTES_MAX);
@@ -56,7 +56,7 @@ const SEGMENT: u8 = 0x80;
 const BYE: u8 = 0x40;
 const WORDS: u8 = 0x1f;
 
-/// Takes fields from the front of a slice.
+/// Reads consecutive fields from a byte slice.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -79,7 +79,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// What a datagram of the handshake says.
+/// The content of a handshake datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Plain {
     Knock,
@@ -90,14 +90,14 @@ pub(crate) enum Plain {
     Outdated { latest: u64 },
 }
 
-/// A datagram, as far as it can be read without a key.
+/// The parts of a datagram that can be read without a key.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Packet<'a> {
     Plain { from: NodeId, to: NodeId, said: Plain, covered: &'a [u8], code: [u8; CODE] },
     Sealed { index: u32, number: u64, head: &'a [u8], sealed: &'a [u8] },
 }
 
-/// Reads a datagram; `None` where it is none of ours.
+/// Parses a datagram. Returns `None` if it is not in this protocol's format.
 pub(crate) fn parse(bytes: &[u8]) -> Option<Packet<'_>> {
     if bytes.len() > DATAGRAM_BYTES_MAX {
         return None;
@@ -126,7 +126,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Option<Packet<'_>> {
     Some(Packet::Plain { from, to, said, covered: &bytes[..bytes.len() - CODE], code })
 }
 
-/// A datagram of the handshake without its code, which the caller appends.
+/// Encodes a handshake datagram without its authentication code, which the caller appends.
 pub(crate) fn plain(from: NodeId, to: NodeId, said: &Plain) -> Vec<u8> {
     let mut b = Vec::with_capacity(9 + 8 + NOISE + CODE);
     let kind = match said {
@@ -154,7 +154,7 @@ pub(crate) fn plain(from: NodeId, to: NodeId, said: &Plain) -> Vec<u8> {
     b
 }
 
-/// What stands before a sealed body.
+/// Encodes the header that precedes an encrypted body.
 pub(crate) fn sealed_head(index: u32, number: u64) -> [u8; SEALED_HEAD] {
     let mut head = [0; SEALED_HEAD];
     head[0] = SEALED;
@@ -163,31 +163,31 @@ pub(crate) fn sealed_head(index: u32, number: u64) -> [u8; SEALED_HEAD] {
     head
 }
 
-/// Why an association is over, as its peer says it.
+/// The reason that a peer gives for closing an association.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Farewell {
-    /// It stops.
+    /// The peer is stopping.
     Closing = 1,
-    /// It has not heard us for the dead time.
+    /// The peer has not heard from us for `deadtime`.
     Unheard = 2,
-    /// Its configuration does not name us any more.
+    /// The peer's configuration no longer lists us.
     Removed = 3,
-    /// We broke the protocol.
+    /// We violated the protocol.
     Breach = 4,
 }
 
-/// Which segments are there.
+/// A selective acknowledgement of segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Acknowledged {
-    /// All before this one.
+    /// All segments before this one have arrived.
     pub next: u64,
-    /// And `next + n` where bit n is set, counted over the words.
+    /// A bitmap in which bit n means that segment `next + n` has arrived.
     pub words: [u64; WORDS_MAX],
-    /// Words that count.
+    /// The number of words in use.
     pub len: usize,
 }
 
-/// A body.
+/// The decrypted content of a datagram.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Body<'a> {
     pub stamp: u64,
@@ -199,7 +199,7 @@ pub(crate) struct Body<'a> {
 }
 
 impl<'a> Body<'a> {
-    /// Reads a body that was authenticated; `None` where the peer speaks another protocol.
+    /// Parses an authenticated body. Returns `None` if the peer speaks a different protocol.
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
         let mut r = Reader(bytes);
         let (stamp, echo, held_us, next) = (r.u64()?, r.u64()?, r.u32()?, r.u64()?);
@@ -230,7 +230,7 @@ impl<'a> Body<'a> {
         Some(Body { stamp, echo, held_us, farewell, there, segment })
     }
 
-    /// Writes the body to `out`. Returns whether all words found room beside the segment.
+    /// Writes the body to `out`. Returns whether all acknowledgement words fitted alongside the segment.
     pub fn write(&self, out: &mut Vec<u8>) -> bool {
         let beside = self.segment.map_or(0, |(_, bytes)| 8 + bytes.len());
         let words = self.there.len.min(BODY_BYTES_MAX.saturating_sub(BODY_MIN + beside) / 8);

@@ -1,4 +1,4 @@
-//! What comes out of a manager.
+//! The outputs of the service manager's state machine.
 
 use base::NodeId;
 
@@ -8,39 +8,39 @@ use crate::event::Event;
 use crate::stored::{Kept, Ledger};
 use crate::wire::Message;
 
-/// Names a run of an agent, or a wish.
+/// Identifies an agent run or an administrative request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub(crate) u64);
 
-/// What is to be done, in this order.
+/// An action for the caller to perform. Actions must be performed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Act {
-    /// Send it to the group. None may be left out, unless the node is evicted.
+    /// Send the message to the group. No message may be dropped unless the node is evicted.
     Say(Vec<u8>),
-    /// Run an agent, and tell [`crate::Manager::answered`].
+    /// Run an agent, and pass its result to [`crate::Manager::answered`].
     Run(Ticket, Call),
-    /// Write it where the next daemon finds it, before any agent is run.
+    /// Save the ledger for the next daemon, before running any agent.
     Note(Ledger),
-    /// Write it for good.
+    /// Persist the settings permanently.
     Keep(Kept),
-    /// Have the cluster fence a member.
+    /// Ask the cluster to fence a member.
     Fence(NodeId),
-    /// The network may have healed: addresses are announced again.
+    /// Announce the service addresses again, because the network may have healed.
     Announce,
-    /// Log it.
+    /// Log the event.
     Tell(Event),
-    /// The group's `released`.
+    /// Call the group's `released`.
     Release,
-    /// Leave the group. Nothing follows.
+    /// Leave the group. This is the last action.
     Part,
 }
 
-/// Why a question has no answer.
+/// Why a request was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// For programs.
+    /// The machine-readable reason.
     pub refusal: Refusal,
-    /// For people.
+    /// The human-readable message.
     pub words: String,
 }
 

@@ -1,15 +1,15 @@
-//! What an agent is asked, and what it answers, in OCF's terms for all kinds of agents.
+//! Requests to resource agents and their results, in OCF's terms for every kind of agent.
 
 use ha_conf::rm::{Operation, Score};
 use serde::{Deserialize, Serialize};
 
-/// Bytes of [`Outcome::reason`] that are kept.
+/// The maximum length of [`Outcome::reason`] in bytes.
 pub const REASON_BYTES_MAX: usize = 256;
 
 /// One run of an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Call {
-    /// What for. A monitor without an interval is a probe: the resource may never have run here.
+    /// The operation. A monitor without an interval is a probe, and the resource may never have run on this node.
     pub operation: Operation,
     /// [`ha_conf::rm::Resource::name`].
     pub resource: String,
@@ -17,32 +17,33 @@ pub struct Call {
     pub agent: String,
     /// [`ha_conf::rm::Resource::parameters`].
     pub parameters: Vec<(String, String)>,
-    /// What pacemaker tells agents as `OCF_RESKEY_CRM_meta_NAME`, by NAME: `on_node`, `clone`, `clone_max`, `promoted_max` ...
+    /// The values that Pacemaker passes to agents as `OCF_RESKEY_CRM_meta_NAME`, by NAME, such as `on_node`, `clone`, `clone_max`
+    /// and `promoted_max`.
     pub meta: Vec<(String, String)>,
-    /// After so long it is ended, and is [`Code::Late`].
+    /// The timeout, after which the agent is killed and the result is [`Code::Late`].
     pub timeout_ms: u64,
-    /// Of a monitor that is repeated; otherwise 0.
+    /// The interval of a recurring monitor, or else 0.
     pub interval_ms: u64,
 }
 
-/// How a run ended.
+/// The result of an agent run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
-    /// As a number.
+    /// The result code.
     pub code: Code,
-    /// In the agent's words (`ocf-exit-reason`), on one line; may be empty.
+    /// The agent's one-line explanation (`ocf-exit-reason`), which may be empty.
     pub reason: String,
     /// How fit the instance is to be promoted, where an agent of the daemon says so; [`Score::NEVER`]: not at all.
     pub promotion: Option<Score>,
 }
 
 impl Outcome {
-    /// With nothing else to say.
+    /// Creates a result without a reason or score.
     pub fn of(code: Code) -> Outcome {
         Outcome { code, reason: String::new(), promotion: None }
     }
 
-    /// With a reason, which is made one short line.
+    /// Creates a result with a reason, which is truncated and joined into one line.
     pub fn because(code: Code, reason: &str) -> Outcome {
         let short = reason.trim().char_indices().take_while(|(at, c)| at + c.len_utf8() <= REASON_BYTES_MAX);
         let reason = short.map(|(_, c)| if c.is_control() { ' ' } else { c }).collect();
@@ -50,7 +51,7 @@ impl Outcome {
     }
 }
 
-/// OCF's exit codes, and two ends that have none.
+/// OCF's exit codes, and two results that have no exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[allow(missing_docs)]
@@ -67,9 +68,9 @@ pub enum Code {
     PromotedFailed,
     Degraded,
     PromotedDegraded,
-    /// No answer in time.
+    /// The agent timed out.
     Late,
-    /// A signal ended the agent.
+    /// A signal killed the agent.
     Killed,
 }
 
@@ -91,17 +92,17 @@ const CODES: [(Code, i32, &str); 14] = [
 ];
 
 impl Code {
-    /// Of an exit code; what OCF does not know is an error.
+    /// Converts an exit code. Codes that OCF does not define are errors.
     pub fn of(exit: i32) -> Code {
         CODES.iter().find(|(_, number, _)| *number == exit).map_or(Code::Error, |(code, ..)| *code)
     }
 
-    /// As an exit code.
+    /// Returns the exit code.
     pub fn number(self) -> i32 {
         CODES[self as usize].1
     }
 
-    /// As pacemaker's log has it.
+    /// Returns the description that Pacemaker's log uses.
     pub fn words(self) -> &'static str {
         CODES[self as usize].2
     }

@@ -1,4 +1,5 @@
-//! What all managers know alike. It changes by the group's news alone, and needs no configuration: nodes get that at different moments.
+//! The replicated state that all managers share. Only group events change it. It does not depend on the configuration, because
+//! nodes receive that at different times.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,65 +13,65 @@ use crate::agent::Code;
 use crate::stored::Kept;
 use crate::wire::{Change, Message, Sight, Trouble};
 
-/// Of each table: a member that says more is not believed.
+/// The maximum size of each table. Reports beyond it are ignored.
 const ENTRIES_MAX: usize = RESOURCES_MAX * INSTANCES_MAX;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Agreed {
     /// [`Members::place`].
     pub place: u64,
-    /// Moves with everything that makes a plan void.
+    /// A generation counter that increases with every change that invalidates a plan.
     pub turn: u64,
-    /// After each of them all nodes look again what runs.
+    /// The number of cleanups. After each one, all nodes probe again.
     pub cleanups: u64,
-    /// The oldest first.
+    /// The members, oldest first.
     pub members: Vec<Member>,
-    /// Nodes that are no members, and on which something may run.
+    /// Non-members on which resources may still be running.
     pub absent: BTreeMap<NodeId, Absence>,
-    /// Nodes that went with nothing running: nobody waits for their word.
+    /// Nodes that left with nothing running, so that nobody waits for their report.
     pub excused: BTreeSet<NodeId>,
-    /// Nodes that left by their own wish: the [`Agreed::harmless`] that follows says nothing of their services.
+    /// Nodes that left voluntarily. The [`Agreed::harmless`] call that follows proves nothing about their services.
     parted: BTreeSet<NodeId>,
     pub kept: Kept,
-    /// Without nodes, and without what `kept` has.
+    /// The planner's state, excluding the nodes and the settings in `kept`.
     pub state: State,
-    /// Orders that are not answered.
+    /// The orders that are in flight.
     pub under_way: BTreeMap<Instance, Operation>,
-    /// Of what runs.
+    /// Details of the running instances.
     pub notes: BTreeMap<Instance, Note>,
-    /// By resource and node: the last failure, and when.
+    /// The last failure and its time, by resource and node.
     pub troubles: BTreeMap<(String, NodeId), (Trouble, u64)>,
-    /// By resource.
+    /// The last start or stop of each resource.
     pub pasts: BTreeMap<String, Past>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Member {
     pub node: NodeId,
-    /// It has this state.
+    /// Whether the member has this state.
     pub is_informed: bool,
-    /// For which `config_version` it has said what runs on it.
+    /// The `config_version` for which the member has reported its running resources.
     pub probed: Option<u64>,
-    /// It has said that for any.
+    /// Whether the member has reported them for any version.
     pub has_reported: bool,
     pub is_leaving: bool,
-    /// An admin is about to have it leave, with all others.
+    /// Whether an administrator is about to make the member leave, together with all others.
     pub is_halted: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Absence {
-    /// It is not fenced yet.
+    /// The node has not been fenced yet.
     Lost,
-    /// Its daemon can do no harm. Where that is so because another one was started, its services still run.
+    /// The node's daemon is fenced. If the proof is only that a new daemon has started, its services are still running.
     Fenced,
-    /// It left with its services running; which these are may have been forgotten since.
+    /// The node left with its services running. `is_known` is false if the list of those services has been lost.
     Detached { is_known: bool },
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Note {
-    /// Of the parameters that it was started with.
+    /// The digest of the parameters that the instance was started with.
     pub digest: u32,
     pub took_ms: u64,
 }
@@ -79,9 +80,9 @@ pub(crate) struct Note {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Past {
     pub at_ms: u64,
-    /// Its last start.
+    /// The time of the last start.
     pub started_ms: u64,
-    /// Where it ran before, and how that ended.
+    /// The node on which the resource ran before, and how it ended there.
     pub before: Option<(NodeId, End)>,
 }
 
@@ -92,7 +93,7 @@ pub(crate) enum End {
 }
 
 impl Agreed {
-    /// Of a group in which nobody has one.
+    /// Creates the initial state for a group in which no member has one.
     pub fn founded(members: &Members, now_ms: u64) -> Agreed {
         let mut agreed = Agreed::default();
         agreed.state.now_ms = now_ms;
@@ -124,7 +125,7 @@ impl Agreed {
         self.state.moves.retain(|_, wish| !wish.from.is_empty());
         for &node in &members.left {
             if self.member(node).is_some() {
-                // It went without a word. One that was fenced before it was missed is feared no more.
+                // The node left unannounced. If it was fenced before its absence was noticed, it is no longer listed in `feared`.
                 self.dismiss(node, false);
                 self.absent.insert(node, Absence::Lost);
             } else {
@@ -155,7 +156,7 @@ impl Agreed {
         self.state.nodes.clear();
     }
 
-    /// `node` is no member any more. What it was asked to do may be half done.
+    /// Removes `node` from the members. Its outstanding orders may be half done.
     fn dismiss(&mut self, node: NodeId, runs_nothing: bool) {
         let is_known = self.member(node).is_some_and(|member| member.has_reported);
         self.members.retain(|member| member.node != node);
@@ -195,12 +196,13 @@ impl Agreed {
         }
     }
 
-    /// By the time as well: of two clusters that went on from the same wishes one after the other, the later one counts.
+    /// Increments the serial, to at least the current time. If two clusters continued from the same settings one after the other,
+    /// the later one wins.
     fn revise(&mut self) {
         self.kept.serial = self.kept.serial.saturating_add(1).max(self.state.now_ms);
     }
 
-    /// Whether it counts.
+    /// Applies a message, and returns whether it took effect.
     pub fn hear(&mut self, from: NodeId, at_ms: u64, message: &Message) -> bool {
         let may_speak = |member: &Member| member.is_informed || matches!(message, Message::Parting { .. });
         let Some(at) = self.members.iter().position(|member| member.node == from && may_speak(member)) else {
@@ -212,7 +214,7 @@ impl Agreed {
         if adds && sizes.iter().any(|&size| size >= ENTRIES_MAX) {
             return false;
         }
-        // A newcomer does not apply these, so their time must not count either.
+        // A joining node does not apply these messages, so their timestamps must not count either.
         if !matches!(message, Message::Nothing { .. } | Message::Piece { .. }) {
             self.state.now_ms = self.state.now_ms.max(at_ms);
         }
@@ -280,7 +282,7 @@ impl Agreed {
         is_taken
     }
 
-    /// Whether that was ordered, so that the plan goes on.
+    /// Records a completed operation. Returns whether it had been ordered, in which case the plan remains valid.
     fn done(&mut self, instance: &Instance, operation: Operation, note: Note) -> bool {
         let is_ordered = self.under_way.get(instance) == Some(&operation);
         if is_ordered {
@@ -349,7 +351,7 @@ impl Agreed {
         self.doubt(&kept.detached);
     }
 
-    /// Services may run on these, unless more is known.
+    /// Assumes that services may be running on these nodes, unless their state is already known.
     fn doubt<'a>(&mut self, nodes: impl IntoIterator<Item = &'a NodeId>) {
         for &node in nodes {
             if self.member(node).is_none() && !self.excused.contains(&node) {
@@ -451,7 +453,7 @@ impl Agreed {
         troubles.any(|(_, (_, at_ms))| past.is_none_or(|past| *at_ms > past.started_ms))
     }
 
-    /// Names of services and resources of which something is remembered.
+    /// Returns the names of all services and resources that have any recorded state.
     pub fn names(&self) -> impl Iterator<Item = &String> {
         let (kept, state) = (&self.kept, &self.state);
         let pairs = state.failures.keys().map(|(name, _)| name);

@@ -1,19 +1,19 @@
-//! What plinthd is asked about services over the control socket (common/control), and what it answers.
+//! The service requests that plinthd accepts on the control socket (common/control), and its replies.
 //!
-//! | operation | question | answer |
+//! | operation | request | reply |
 //! |---|---|---|
 //! | `services.status` | `{}` | [`Status`] |
-//! | `services.configuration` | `{}` | `String`: the text of the cluster.conf that the node goes by |
-//! | `services.outline` | `{}` | `String`: the same without all that may be a secret ([`ha_conf::draft::Draft::outline`]) |
-//! | `services.wish` | [`Wish`] | [`Status`], once all that follows from it is done or has failed; before it [`Status`] as progress |
-//! | `services.wait` | [`Wait`] | [`Status`], once it is settled or the time is over; the same progress |
+//! | `services.configuration` | `{}` | `String`: the text of the cluster.conf that the node uses |
+//! | `services.outline` | `{}` | `String`: the same text without possible secrets ([`ha_conf::draft::Draft::outline`]) |
+//! | `services.wish` | [`Wish`] | [`Status`], once all resulting actions have finished or failed; until then, [`Status`] as progress |
+//! | `services.wait` | [`Wait`] | [`Status`], once the cluster has settled or the timeout expires; the same progress |
 //! | `services.explain` | [`About`] | [`Explained`] |
-//! | `services.preview` | [`Preview`] | `[[String]]`: the steps that would follow, those of one list at once |
-//! | `services.score` | [`Fitness`] | [`Fitness`]: what holds now |
+//! | `services.preview` | [`Preview`] | `[[String]]`: the steps that would follow; those in one inner list run concurrently |
+//! | `services.score` | [`Fitness`] | [`Fitness`]: the current value |
 //! | `services.detach` | [`Detach`] | `{}` |
 //!
-//! The configuration changes by `cluster.configure`. A node whose cluster.conf has no services answers with a [`Status`] that has none.
-//! Refusals have the kinds of [`Refusal`], or `not_joined`.
+//! Configuration changes use `cluster.configure`. A node whose cluster.conf has no services replies with a [`Status`] that lists
+//! none. Refusals have the kinds of [`Refusal`], or `not_joined`.
 
 use base::NodeId;
 use ha_conf::rm::{Operation, Rm, Role, Score};
@@ -34,80 +34,82 @@ pub mod op {
     pub const DETACH: &str = "services.detach";
 }
 
-/// What an admin asks for, beside the configuration. Services and resources have any name that [`ha_conf::rm::Rm::named`] knows.
+/// An administrative request that does not change the configuration. Services and resources can be given by any name that
+/// [`ha_conf::rm::Rm::named`] accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[allow(missing_docs)]
 pub enum Wish {
-    /// It runs, whatever `autostart` says and however it has failed; on `node` if it can.
+    /// Run the service regardless of `autostart` and past failures, on `node` if possible.
     Enable {
         service: String,
         node: Option<String>,
     },
-    /// It does not run until it is enabled.
+    /// Stop the service until it is enabled.
     Disable {
         service: String,
     },
-    /// It does not run until it is enabled, or a node comes or goes.
+    /// Stop the service until it is enabled, or a node joins or leaves.
     Stop {
         service: String,
     },
-    /// It goes to `node`, or to any other one; of a promotable clone, the promoted role does. No constraint is left: one of
-    /// rgmanager's stays until a node comes or goes, one of pacemaker's is placed by its scores again as soon as it has arrived.
+    /// Move the service to `node`, or to any other node. For a promotable clone, move the promoted role. No constraint remains:
+    /// an rgmanager service stays until a node joins or leaves, and a Pacemaker-style service is placed by its scores again as
+    /// soon as it has arrived.
     Move {
         service: String,
         node: Option<String>,
     },
-    /// It is stopped and started in its place.
+    /// Stop and start the resource on its current node.
     Restart {
         resource: String,
     },
-    /// It is neither touched nor taken over.
+    /// Neither manage the service nor take it over.
     Freeze {
         service: String,
     },
     Unfreeze {
         service: String,
     },
-    /// Failures are forgotten, and what runs is looked up again: of all resources and on all nodes, where none is named.
+    /// Clear failures and probe again. An omitted resource or node means all of them.
     Cleanup {
         resource: Option<String>,
         node: Option<String>,
     },
-    /// Nothing starts anywhere.
+    /// Start nothing on any node.
     Lock,
     Unlock,
-    /// All members stop their services in order, and take none until they join anew: before all of them leave.
+    /// All members stop their services in order, and accept none until they rejoin. This prepares for all of them to leave.
     Halt,
-    /// That is taken back.
+    /// Undo `Halt`.
     Resume,
-    /// A node that was detached is switched off, on an admin's word: its services may be taken over.
+    /// An administrator confirms that a detached node is powered off, so that its services may be taken over.
     Release {
         node: String,
     },
 }
 
-/// Why a wish is not taken.
+/// Why an administrative request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)]
 pub enum Refusal {
     NoQuorum,
     UnknownService,
-    /// Not in cluster.conf, or not there.
+    /// The node is not in cluster.conf, or is not a member.
     UnknownNode,
-    /// It runs, or runs there, already.
+    /// The service is already running, or already running on that node.
     Running,
     NotRunning,
     Frozen,
     Locked,
-    /// No node that was asked for can take it.
+    /// None of the requested nodes can run the service.
     Impossible,
-    /// A node is not fenced yet, or this one has not heard yet what runs.
+    /// A node has not been fenced yet, or this node does not know yet what is running.
     Pending,
 }
 
 impl Refusal {
-    /// The kind of the control socket's failure.
+    /// Returns the error kind for the control socket.
     pub fn kind(self) -> &'static str {
         match self {
             Refusal::NoQuorum => "no_quorum",
@@ -123,238 +125,240 @@ impl Refusal {
     }
 }
 
-/// What is said of a name that no service has.
+/// Formats the error message for an unknown service.
 pub fn no_service(rm: &Rm, name: &str) -> String {
     let known = rm.names.keys().map(|name| name.split_once(':').map_or(name.as_str(), |(_, own)| own));
     let hint = base::nearest(name, known).map_or(String::new(), |near| format!("; is it {near}?"));
     format!("there is no service {name:?}{hint}")
 }
 
-/// And of one that no node has.
+/// Formats the error message for an unknown node.
 pub fn no_node(rm: &Rm, name: &str) -> String {
     let all: Vec<&str> = rm.hosts.iter().map(|host| host.name.as_str()).collect();
     format!("there is no node {name:?}; there are {}", all.join(", "))
 }
 
-/// `services.wait`
+/// The request for `services.wait`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Wait {
-    /// What is settled for an earlier cluster.conf does not count.
+    /// The minimum version: having settled under an earlier cluster.conf does not count.
     pub config_version: u64,
-    /// How long at most.
+    /// The timeout in milliseconds.
     pub limit_ms: u64,
 }
 
-/// `services.explain`
+/// The request for `services.explain`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct About {
-    /// A service, or a resource of it.
+    /// A service, or one of its resources.
     pub service: String,
-    /// As if these nodes had just died.
+    /// Explain the placement as if these nodes had just failed.
     pub without: Vec<String>,
 }
 
-/// Why a service is where it is, in the cluster as it runs.
+/// The explanation of a service's placement in the running cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Explained {
-    /// The decision.
+    /// The placement decision.
     pub explanation: ha_services::Explanation,
-    /// For each node that it is to run on: the decision after that one's death.
+    /// For each node that the service is planned to run on, the decision if that node fails.
     pub deaths: Vec<(String, ha_services::Explanation)>,
-    /// How long the slowest of these takeovers would take; none where nothing would be taken over.
+    /// The estimated duration of the slowest of these failovers, or `None` if nothing would be taken over.
     pub budget: Option<Budget>,
 }
 
-/// The steps of a takeover, in milliseconds. What users of the service then need to come back is their own.
+/// The phases of a failover, in milliseconds. The time that the service's clients need to reconnect is not included.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Budget {
-    /// Until the node counts as dead, at most.
+    /// The maximum time until the node is declared dead.
     pub detect_ms: u64,
-    /// Until the others agree on that, at most.
+    /// The maximum time until the other nodes agree on that.
     pub agree_ms: u64,
-    /// `post_fail_delay`
+    /// The `post_fail_delay`.
     pub delay_ms: u64,
-    /// What the last fence by a device took; none where there was none.
+    /// The duration of the last fence by a device, if there has been one.
     pub fence_ms: Option<u64>,
-    /// What the agents took the last time, one after the other as the plan has them.
+    /// The agents' most recent durations, added up in the order of the plan.
     pub start_ms: u64,
 }
 
-/// `services.preview`: nothing is changed.
+/// The request for `services.preview`, which changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Preview {
-    /// The whole text of another cluster.conf.
+    /// The complete text of a cluster.conf to preview.
     pub text: Option<String>,
-    /// A wish.
+    /// An administrative request to preview.
     pub wish: Option<Wish>,
 }
 
-/// `services.score`: how fit this node's instance of a promotable clone is, by its agent.
+/// The request and reply for `services.score`: the promotion score that an agent sets for this node's instance of a promotable
+/// clone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fitness {
     /// The clone, or its primitive.
     pub resource: String,
-    /// [`Score::NEVER`] takes it back. None in a question: it is only asked for; in an answer: there is none.
+    /// The score. [`Score::NEVER`] clears it. In a request, `None` only queries it. In a reply, `None` means that it is not set.
     pub score: Option<Score>,
 }
 
-/// `services.detach`: when this daemon ends next, its services go on running.
+/// The request for `services.detach`, which keeps the services running the next time that this daemon stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Detach {
-    /// False takes it back.
+    /// False cancels an earlier request.
     pub wanted: bool,
 }
 
-/// Services as this node sees them. What the configuration says of them is not repeated here.
+/// The state of the services as this node sees it. Their configuration is not repeated here.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Status {
-    /// Of the cluster.conf that this node goes by.
+    /// The version of the cluster.conf that this node uses.
     pub config_version: u64,
-    /// When that came, seconds since 1970.
+    /// When that version arrived, in seconds since 1970.
     pub configured_unix: u64,
-    /// Whether this side has quorum.
+    /// Whether this partition has quorum.
     pub quorate: bool,
     /// The node that makes the plans.
     pub coordinator: Option<String>,
-    /// Nothing is under way or left to do.
+    /// Whether no action is in flight or pending.
     pub settled: bool,
-    /// [`Wish::Lock`].
+    /// Whether [`Wish::Lock`] is in effect.
     pub locked: bool,
-    /// All of cluster.conf, by id.
+    /// All nodes in cluster.conf, sorted by ID.
     pub nodes: Vec<NodeStatus>,
-    /// In the order of the file.
+    /// The services in file order.
     pub services: Vec<ServiceStatus>,
-    /// What runs, or is being started; also what the configuration has no more.
+    /// The instances that are running or starting, including those that are no longer in the configuration.
     pub instances: Vec<InstanceStatus>,
-    /// The oldest first.
+    /// The failures, oldest first.
     pub failures: Vec<FailureStatus>,
-    /// What an admin should know first, a sentence each: what everything waits for, what is frozen, mistakes of `rm`.
+    /// The most important notices for an administrator, one sentence each: what everything is waiting for, what is frozen, and
+    /// mistakes in `rm`.
     pub notices: Vec<String>,
-    /// Services that are down or have lost a node to a failure: one sentence each, with the command to type.
+    /// The services that are down or banned from a node after a failure. Each entry is one sentence with the command to run.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
 }
 
-/// A node as a place for services.
+/// A node's status in the service manager.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// `@nodeid`.
     pub id: NodeId,
     /// `@name`.
     pub name: String,
-    /// How it takes part.
+    /// The node's state.
     pub state: NodeState,
 }
 
-/// How a node takes part.
+/// A node's state in the service manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// It is not there, and runs nothing.
+    /// The node is absent and runs nothing.
     Offline,
-    /// It has not said yet what runs on it.
+    /// The node has not reported yet what runs on it.
     Pending,
-    /// It takes services, unless the configuration has it in standby or maintenance.
+    /// The node accepts services, unless the configuration puts it in standby or maintenance.
     Online,
-    /// It gives its services up, to leave.
+    /// The node is releasing its services in order to leave.
     Leaving,
-    /// Its daemon is away for a restart, and its services run.
+    /// The node's daemon has stopped for a restart, and its services are still running.
     Detached,
-    /// It is gone and not fenced.
+    /// The node has failed and has not been fenced yet.
     Unclean,
 }
 
-/// What is placed as one.
+/// The status of a service, the unit of placement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceStatus {
     /// [`ha_conf::rm::Service::name`].
     pub name: String,
-    /// As a whole.
+    /// The overall state.
     pub state: ServiceState,
-    /// Where any of it runs.
+    /// The nodes on which any part of the service runs.
     pub owners: Vec<String>,
-    /// Where it ran before.
+    /// The node on which the service ran before.
     pub last_owner: Option<String>,
-    /// [`Wish::Freeze`].
+    /// Whether [`Wish::Freeze`] is in effect.
     pub frozen: bool,
-    /// Failures on its present node.
+    /// The number of failures on the current node.
     pub restarts: usize,
-    /// When it was last started or stopped, seconds since 1970; 0: never.
+    /// When the service last started or stopped, in seconds since 1970. 0 means never.
     pub changed_unix: u64,
 }
 
-/// rgmanager's states.
+/// The service states of rgmanager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ServiceState {
-    /// Nothing of it runs, and it is not disabled.
+    /// No part of the service is running, and it is not disabled.
     Stopped,
-    /// On its way up.
+    /// The service is starting.
     Starting,
-    /// It runs; a member that may not run is not counted.
+    /// The service is running, apart from any members that are not allowed to run.
     Started,
-    /// On its way down.
+    /// The service is stopping.
     Stopping,
     /// A stop has failed.
     Failed,
-    /// Its node is lost.
+    /// The service's node has failed.
     Recoverable,
-    /// Something of it has failed, and it is being restarted.
+    /// Part of the service has failed, and is being restarted.
     Recovering,
-    /// By a wish, `autostart`, `target-role` or `recovery`.
+    /// The service is disabled by an administrator, `autostart`, `target-role` or `recovery`.
     Disabled,
 }
 
 impl ServiceState {
-    /// As rgmanager says it.
+    /// Returns rgmanager's name for the state.
     pub fn word(self) -> &'static str {
         ["stopped", "starting", "started", "stopping", "failed", "recoverable", "recovering", "disabled"]
             [self as usize]
     }
 }
 
-/// A resource on a node.
+/// The status of a resource on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstanceStatus {
     /// [`ha_conf::rm::Resource::name`].
     pub resource: String,
-    /// Of a `globally-unique` clone; otherwise 0.
+    /// The instance number in a `globally-unique` clone, or else 0.
     pub number: usize,
     /// The node's name.
     pub node: String,
-    /// None while it is being started.
+    /// The role, or `None` while the instance is starting.
     pub role: Option<Role>,
-    /// What its agent is doing, other than a monitor.
+    /// The operation in flight, other than a monitor.
     pub under_way: Option<Operation>,
-    /// What has failed, and is not recovered yet.
+    /// The operation that failed, if the instance has not recovered yet.
     pub failed: Option<Operation>,
-    /// How long its last start, promotion or demotion took.
+    /// The duration of the last start, promotion or demotion.
     pub took_ms: u64,
 }
 
-/// Something that went wrong, and is not forgotten yet.
+/// A failure that has not been cleared or expired.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailureStatus {
     /// [`ha_conf::rm::Resource::name`].
     pub resource: String,
     /// The node's name.
     pub node: String,
-    /// How often it has failed there; all else is of the last time.
+    /// The number of failures on this node. The other fields describe the last one.
     pub count: usize,
-    /// What.
+    /// The operation that failed.
     pub operation: Operation,
-    /// Of a monitor.
+    /// The interval, if the operation was a monitor.
     pub interval_ms: u64,
-    /// What the agent said.
+    /// The agent's result code.
     pub code: Code,
-    /// In its words.
+    /// The agent's explanation.
     pub reason: String,
-    /// When, seconds since 1970.
+    /// The time of the failure, in seconds since 1970.
     pub unix: u64,
-    /// How long it ran.
+    /// How long the agent ran.
     pub took_ms: u64,
 }

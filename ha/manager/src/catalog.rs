@@ -1,4 +1,5 @@
-//! The configuration, with what the manager derives from it once: how each agent is called, and which services bear on each other.
+//! The service configuration, and the data that the manager derives from it once: how each agent is called, and which services
+//! affect each other.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,13 +12,13 @@ use serde::{Deserialize, Serialize};
 use crate::agent::Call;
 use crate::wire::Key;
 
-/// At least: there is no quorum while a view is replaced, and while a witness or a quorum disk changes sides.
+/// The minimum grace period. Quorum is briefly absent while a view is replaced, and while a witness or quorum disk changes sides.
 const GRACE: Duration = Duration::from_secs(3);
-/// With `two_node` the survivor has none until it has waited its turn, and a power switch has done its work.
+/// With `two_node`, the survivor has no quorum until it has waited its turn and a power switch has fenced its peer.
 const TWO_NODE_GRACE: Duration = Duration::from_secs(30);
-/// pacemaker's, for an operation without a timeout.
+/// Pacemaker's default operation timeout.
 const TIMEOUT_MS: u64 = 20_000;
-/// rgmanager waits for ever; a stop that hangs has to end in a fence some time.
+/// rgmanager waits forever, but a hung stop must eventually lead to a fence.
 const TREE_TIMEOUT_MS: u64 = 300_000;
 const STATUS_TIMEOUT_MS: u64 = 60_000;
 
@@ -27,34 +28,35 @@ pub struct Catalog {
     /// `config_version`.
     pub(crate) version: u64,
     pub(crate) rm: Rm,
-    /// For how long quorum may be missing before `no-quorum-policy` counts.
+    /// How long quorum may be absent before `no-quorum-policy` applies.
     pub(crate) grace: Duration,
-    /// Services keep running without quorum, whatever `no-quorum-policy` says; see [`ClusterConf::is_turned_off_before_takeover`].
+    /// Whether services keep running without quorum, regardless of `no-quorum-policy`. See
+    /// [`ClusterConf::is_turned_off_before_takeover`].
     pub(crate) outlasts_quorum: bool,
-    /// What is wrong with `rm`: nothing is touched then.
+    /// The error in the `rm` section, if any. While it is set, no resource is managed.
     pub(crate) mistake: Option<String>,
     resources: BTreeMap<String, usize>,
     services: BTreeMap<String, usize>,
-    /// By service: the first of those that it is tied to by constraints, directly or not.
+    /// For each service, its constraint group: the first of the services that constraints tie it to, directly or indirectly.
     families: Vec<usize>,
 }
 
-/// How a resource is run.
+/// Everything that is needed to run a resource's agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Job {
     pub service: String,
     agent: String,
     parameters: Vec<(String, String)>,
     meta: Vec<(String, String)>,
-    /// Of start, stop, monitor, promote and demote.
+    /// The timeouts for start, stop, monitor, promote and demote.
     timeouts_ms: [u64; 5],
-    /// Of monitors, for each role.
+    /// The monitor interval for each role.
     intervals_ms: [Option<u64>; 2],
-    /// Of what it has to be restarted for.
+    /// The digest of the settings whose change requires a restart.
     pub digest: u32,
-    /// One of rgmanager's resources that several services have: it runs as long as one of them does.
+    /// The name of an rgmanager resource that several services share. It runs as long as any of them does.
     pub shared: Option<String>,
-    /// The first resource of its service.
+    /// The first resource of the service.
     pub root: String,
 }
 
@@ -75,14 +77,15 @@ impl Job {
         }
     }
 
-    /// The same resource as it was started, with the times of `newer`: a stop that needs longer can be given that.
+    /// Keeps the parameters that the resource was started with, but takes the timeouts and intervals from `newer`. A slow stop
+    /// can thus be given more time.
     pub fn take_times(&mut self, newer: &Job) {
         (self.timeouts_ms, self.intervals_ms) = (newer.timeouts_ms, newer.intervals_ms);
     }
 }
 
 impl Catalog {
-    /// Of the text of a cluster.conf that the cluster goes by.
+    /// Builds the catalog from the text of the cluster's current cluster.conf.
     pub fn read(text: &str) -> Result<Catalog, String> {
         let first =
             |problems: Vec<ha_conf::Problem>| problems.first().map(ToString::to_string).unwrap_or_default();
@@ -113,12 +116,12 @@ impl Catalog {
         })
     }
 
-    /// Whether it has any.
+    /// Whether any service is configured.
     pub fn has_services(&self) -> bool {
         !self.rm.services.is_empty()
     }
 
-    /// What is wrong with its `rm` section.
+    /// Returns the error in the `rm` section, if any.
     pub fn mistake(&self) -> Option<&str> {
         self.mistake.as_deref()
     }
@@ -135,12 +138,12 @@ impl Catalog {
         self.families[service]
     }
 
-    /// None: the configuration does not have it.
+    /// Returns a resource's constraint group, or `None` if the resource is not configured.
     pub(crate) fn family_of(&self, resource: &str) -> Option<usize> {
         Some(self.family(self.rm.resources[self.resource(resource)?].service))
     }
 
-    /// Whether it must not run on two nodes with the same number.
+    /// Whether the resource must not run on two nodes with the same instance number.
     pub(crate) fn is_single(&self, resource: &str) -> bool {
         self.resource(resource)
             .is_some_and(|at| self.rm.service_of(at).clone.is_none_or(|clone| clone.unique))
@@ -151,7 +154,7 @@ impl Catalog {
         host.map_or_else(|| format!("node {node}"), |host| host.name.clone())
     }
 
-    /// Everything that could run on a node.
+    /// Returns every instance that could run on a node.
     pub(crate) fn keys(&self) -> impl Iterator<Item = Key> {
         self.rm.resources.iter().flat_map(|resource| {
             let clone = self.rm.services[resource.service].clone.filter(|clone| clone.unique);
@@ -160,13 +163,13 @@ impl Catalog {
         })
     }
 
-    /// Whether it is one of [`Catalog::keys`].
+    /// Whether `key` is one of [`Catalog::keys`].
     pub(crate) fn has(&self, key: &Key) -> bool {
         let clone = |at| self.rm.service_of(at).clone.filter(|clone| clone.unique);
         self.resource(&key.resource).is_some_and(|at| key.number < clone(at).map_or(1, |clone| clone.max))
     }
 
-    /// Whether admins have the resource to themselves on that node, so that it may come and go unseen.
+    /// Whether the resource is left to administrators on `node`, so that it may start or stop unnoticed.
     pub(crate) fn is_unmanaged(&self, resource: &str, node: NodeId) -> bool {
         self.is_in_maintenance(node)
             || self.resource(resource).is_some_and(|at| self.rm.resources[at].meta.unmanaged)
@@ -191,13 +194,13 @@ impl Catalog {
         };
         let timeout =
             |operation| ops(operation).filter_map(|op| op.timeout_ms).max().unwrap_or(usual_ms(operation));
-        // The monitor of a promoted replica is what notices that it has lost its data, so it runs without an `op` of its own.
+        // The monitor of a promoted replica is what detects that it has lost its data, so it runs even without its own `op`.
         let inherits_monitor = ["ocf:plinth:drbd", "ocf:linbit:drbd"].contains(&resource.agent.as_str())
             && ops(Operation::Monitor).all(|op| op.role != Role::Promoted);
         let interval = |role| {
             let role = if inherits_monitor { Role::Started } else { role };
             let given = ops(Operation::Monitor).filter(|op| op.role == role).filter_map(|op| op.interval_ms);
-            // An interval of 0 switches the monitor off.
+            // An interval of 0 disables the monitor.
             given.min_by_key(|&ms| (ms == 0, ms)).or_else(|| usual_interval_ms(resource)).filter(|&ms| ms > 0)
         };
         let definition = resource.definition.map(|at| &self.rm.definitions[at]);
@@ -240,7 +243,8 @@ impl Catalog {
     }
 }
 
-/// rgmanager's agents name one each; pacemaker monitors only what has an `op`.
+/// Returns the default monitor interval. Each rgmanager agent has one, whereas Pacemaker monitors only resources that have an
+/// `op`.
 fn usual_interval_ms(resource: &Resource) -> Option<u64> {
     resource.definition?;
     match resource.agent.as_str() {
@@ -252,7 +256,7 @@ fn usual_interval_ms(resource: &Resource) -> Option<u64> {
 }
 
 fn digest(resource: &Resource) -> u32 {
-    /// Attributes of a `service` or `vm` that say where it runs, and not what it is.
+    /// Attributes of a `service` or `vm` that affect only its placement.
     const PLACING: &[&str] = &[
         "domain",
         "autostart",
@@ -284,7 +288,7 @@ fn families(rm: &Rm) -> Vec<usize> {
         }
         at
     }
-    // An exclusive service has a say in where all others are.
+    // An exclusive service affects the placement of all others.
     if rm.services.iter().any(|service| service.tree.is_some_and(|tree| tree.exclusive)) {
         return vec![0; rm.services.len()];
     }
@@ -297,7 +301,8 @@ fn families(rm: &Rm) -> Vec<usize> {
     (0..heads.len()).map(|service| head(&mut heads, service)).collect()
 }
 
-/// Nodes that are to go on must not give their services up for the time that it usually takes them to have quorum again.
+/// Returns the grace period without quorum. It covers the time that surviving nodes usually need to regain quorum, so that they
+/// keep their services.
 fn grace(conf: &ClusterConf) -> Duration {
     let views = Duration::from_millis(conf.timers.dead_after().into()) * 4;
     let disk = conf.quorumd.iter().filter(|quorumd| quorumd.witness.is_none());

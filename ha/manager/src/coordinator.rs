@@ -1,4 +1,4 @@
-//! The oldest member's job: it plans, and gives the orders whose turn it is.
+//! The coordinator, which is the oldest member. It computes the plan and issues each order once that is ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,22 +15,22 @@ use crate::event::{Event, Level};
 use crate::view::{Moment, Outlook, Signs};
 use crate::wire::{BATCH_BYTES_MAX, Message};
 
-/// Until a fence that has not come is asked for again.
+/// The delay before a fence that has not happened is requested again.
 const FENCE_AGAIN: Duration = Duration::from_secs(10);
-/// Of an order, beside its resource's name.
+/// The size of an order, excluding its resource's name.
 const ORDER_BYTES: usize = 24;
-/// Steps of one plan that the log is told.
+/// The maximum number of a plan's steps that are logged.
 const LOGGED_MAX: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct Coordinator {
-    /// With the turn that it was made at, and until when it holds.
+    /// The plan being executed, the state generation that it was made from, and its expiry.
     course: Option<(Course, u64, Mono)>,
-    /// Something that it has said is not back yet: the state does not have it.
+    /// Whether the coordinator's last message is still undelivered, so that the state does not reflect it yet.
     awaits: bool,
-    /// When which fence was asked for.
+    /// When each fence was requested.
     fences: BTreeMap<NodeId, Mono>,
-    /// The steps of the last plan: only others are news for the log.
+    /// The steps of the last plan. A plan is logged only if it has other steps.
     logged: BTreeSet<Action>,
 }
 
@@ -39,12 +39,12 @@ impl Coordinator {
         self.course.as_ref().filter(|_| !self.awaits).map_or(Mono::NEVER, |(_, _, until)| *until)
     }
 
-    /// Something has changed that the state does not show.
+    /// Discards the plan after a change that the shared state does not reflect.
     pub fn think_again(&mut self) {
         self.course = None;
     }
 
-    /// What it has said is back.
+    /// Reports that the coordinator's own message has been delivered.
     pub fn heard_itself(&mut self, counts: bool) {
         self.awaits = false;
         if !counts {
@@ -79,7 +79,7 @@ impl Coordinator {
         (!orders.is_empty()).then_some(Message::Orders { turn, version, orders })
     }
 
-    /// Makes a course, or says what has to be settled before.
+    /// Computes a new plan, or returns a message that must be delivered first.
     fn plan(
         &mut self,
         agreed: &Agreed,
@@ -102,7 +102,7 @@ impl Coordinator {
         let is_there = |node| agreed.member(node).is_some_and(|member| member.has_reported);
         self.fences.retain(|node, asked| is_there(*node) && at.mono < *asked + FENCE_AGAIN);
         for step in &outlook.plan.steps {
-            // The cluster fences by itself who is lost. Another configuration may not ask for it.
+            // The cluster fences lost nodes on its own. A node with a different configuration may not need the fence.
             let is_current =
                 |node| agreed.member(node).is_some_and(|member| member.probed == Some(catalog.version));
             if let Action::Fence(node) = step.action
@@ -154,7 +154,8 @@ impl Coordinator {
     }
 }
 
-/// Where `action` starts one of rgmanager's services that runs well on a node that stays, and nobody has asked for that.
+/// Returns a log line if `action` relocates a healthy rgmanager service from a node that is staying, without an administrator's
+/// request.
 fn relocation(agreed: &Agreed, catalog: &Catalog, action: &Action) -> Option<String> {
     let Action::Agent(Operation::Start, instance) = action else { return None };
     let resource = catalog.resource(&instance.resource)?;
@@ -172,7 +173,7 @@ fn relocation(agreed: &Agreed, catalog: &Catalog, action: &Action) -> Option<Str
         .then(|| format!("Relocating {} to better node {}", service.name, catalog.node_name(instance.node)))
 }
 
-/// The services whose moves are not over.
+/// Returns the services that have an unfinished move.
 pub(crate) fn travellers<'a>(agreed: &'a Agreed, catalog: &'a Catalog) -> impl Iterator<Item = usize> {
     agreed.state.moves.iter().filter_map(|(name, wish)| {
         let service = catalog.service(name)?;
@@ -180,7 +181,7 @@ pub(crate) fn travellers<'a>(agreed: &'a Agreed, catalog: &'a Catalog) -> impl I
     })
 }
 
-/// A move ends when nothing more can be done for it, whatever has become of it.
+/// Ends a move once nothing more can be done for it, whatever the outcome.
 fn arrival(agreed: &Agreed, catalog: &Catalog, outlook: &Outlook) -> Option<Message> {
     let service =
         travellers(agreed, catalog).find(|&service| outlook.is_settled(Some(catalog.family(service))))?;
@@ -191,7 +192,8 @@ fn arrival(agreed: &Agreed, catalog: &Catalog, outlook: &Outlook) -> Option<Mess
     Some(Message::Arrived { turn: agreed.turn, service: service.name.clone(), stays })
 }
 
-/// What is remembered of names that the configuration has no more must not meet the next thing of that name.
+/// Drops the state for names that are no longer configured, so that it cannot affect a future service or resource with the same
+/// name.
 fn leavings(agreed: &Agreed, catalog: &Catalog, outlook: &Outlook) -> Option<Message> {
     if catalog.mistake.is_some() || !outlook.is_settled(None) {
         return None;

@@ -1,4 +1,4 @@
-//! A plan on its way: which steps may begin.
+//! Tracks the execution of a plan, and determines which steps may start.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,15 +7,15 @@ use ha_services::{Action, Instance, Plan};
 
 #[derive(Default)]
 pub(crate) struct Course {
-    /// By step: what it is, how many it still waits for, and which wait for it.
+    /// For each step: its action, the number of steps that it still waits for, and the steps that wait for it.
     steps: Vec<(Action, usize, Vec<usize>)>,
     ready: VecDeque<usize>,
     begun: BTreeMap<Instance, usize>,
 }
 
 impl Course {
-    /// Steps that are not `allowed` never begin, nor do those that wait for them. Probes and fences are never allowed: once they are
-    /// done, there is another plan.
+    /// Prepares a plan for execution. Steps that are not `allowed` never start, nor do those that depend on them. Probes and
+    /// fences are never allowed, because their completion leads to a new plan.
     pub fn new(plan: &Plan, allowed: impl Fn(Operation, &Instance) -> bool) -> Course {
         let mut course = Course::default();
         for step in &plan.steps {
@@ -32,7 +32,7 @@ impl Course {
         course
     }
 
-    /// A step that waits for nothing. It is begun.
+    /// Returns a step that is ready, and marks it as started.
     pub fn next(&mut self) -> Option<(Operation, Instance)> {
         loop {
             let step = self.ready.pop_front()?;
@@ -44,7 +44,8 @@ impl Course {
         }
     }
 
-    /// The step of `instance` is over; whether it was one of this plan's. Nothing follows one that has failed.
+    /// Records that the step for `instance` has finished, and returns whether it belonged to this plan. A failed step does not
+    /// release its dependents.
     pub fn ended(&mut self, instance: &Instance, is_success: bool) -> bool {
         let step = self.begun.remove(instance);
         step.filter(|_| is_success).into_iter().for_each(|step| self.finish(step));
@@ -60,7 +61,7 @@ impl Course {
         }
     }
 
-    /// Nothing more can be done.
+    /// Whether no step is running or can start.
     pub fn is_over(&self) -> bool {
         self.ready.is_empty() && self.begun.is_empty()
     }

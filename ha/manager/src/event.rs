@@ -1,4 +1,4 @@
-//! What happens, in the words of clurgmgrd's log and pacemaker's.
+//! Service manager events, worded like the logs of clurgmgrd and Pacemaker.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use ha_conf::rm::Operation;
 
 use crate::agent::Code;
 
-/// How much it matters.
+/// The severity of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs)]
 pub enum Level {
@@ -16,30 +16,30 @@ pub enum Level {
     Error,
 }
 
-/// For the log, and for alerts.
+/// An event for the log and for alerts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum Event {
-    /// An agent on this node has ended; monitors only where their answer is news.
+    /// An agent on this node has finished. Monitors are reported only if their result is new information.
     Result {
         resource: String,
         node: String,
         operation: Operation,
         interval_ms: u64,
         code: Code,
-        /// What would have been right.
+        /// The expected result code.
         expected: Code,
         reason: String,
         took_ms: u64,
     },
-    /// A node came to the group, or went.
+    /// A node has joined or left the group.
     Node { id: NodeId, name: String, is_member: bool },
-    /// Anything else.
+    /// Any other message.
     Line(Level, String),
 }
 
 impl Event {
-    /// How much it matters.
+    /// Returns the event's severity.
     pub fn level(&self) -> Level {
         match self {
             Event::Result { code, expected, .. } if code != expected => Level::Error,

@@ -1,4 +1,5 @@
-//! The machine that runs services on a cluster: one [`Manager`] on each node, all of them members of the group [`GROUP`].
+//! The state machine that runs services on a cluster. Each node has one [`Manager`], and all of them are members of the group
+//! [`GROUP`].
 //!
 //! ```text
 //!            ┌──────────────── the group's one order ◀───────────────────────────────┐
@@ -7,17 +8,17 @@
 //!            └─▶ orders for this node ─▶ worker ─▶ agents ─▶ done, failed, found ────┘
 //! ```
 //!
-//! One node plans, so that releases which place differently can be in one cluster; since all have the state and know what is
-//! under way, the next one goes on where it ended. What holds:
+//! Only one node plans, so that releases with different placement rules can share a cluster. All nodes have the state and know
+//! what is in flight, so the next coordinator continues where the last one stopped. The invariants are:
 //!
-//! - An order counts only if nothing that bears on a plan has happened since the state that it was made from.
-//! - A node alone says what runs on it. Nothing starts until every member has said so for the present configuration.
-//! - A fence proves that a *daemon* does no harm. Where the node is in the cluster again, the proof may be no more than a restart of
-//!   the daemon, under which services go on: then its own word is waited for.
-//! - A slow agent holds up its family (the services that constraints tie to its own), and no others.
-//! - A node that is evicted stops what it has before it comes back, and one without quorum does after a grace.
-//! - A resource is in the node's ledger before its agent starts it, so that the next daemon can stop it whatever the configuration
-//!   says by then.
+//! - An order is valid only if nothing that affects plans has happened since the state that it was computed from.
+//! - Only a node itself reports what runs on it. Nothing starts until every member has reported for the current configuration.
+//! - A fence proves only that a *daemon* can do no damage. If the node has rejoined, the proof may be just a daemon restart,
+//!   which services survive. The cluster then waits for the node's own report.
+//! - A slow agent delays only its constraint group, which is the set of services that constraints tie to its own.
+//! - An evicted node stops its services before it rejoins. A node without quorum stops them after a grace period.
+//! - A resource is recorded in the node's ledger before its agent starts it, so that the next daemon can stop it even if the
+//!   configuration has changed.
 
 mod acts;
 pub mod agent;

@@ -1,4 +1,4 @@
-//! One node's manager: news, answers of agents and time go in; [`Act`]s come out.
+//! One node's service manager. Its inputs are group events, agent results and time, and its outputs are [`Act`]s.
 
 mod automatic;
 mod questions;
@@ -26,32 +26,32 @@ use crate::worker::{Around, Order, Worker};
 
 /// How long a daemon that has found services running waits for its cluster before `no-quorum-policy` counts.
 const START_GRACE: Duration = Duration::from_secs(60);
-/// A node that wants to leave, and for which nothing has happened for so long, stops its services by itself.
+/// The timeout after which a leaving node that sees no progress stops its services on its own.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(20);
-/// So does one that has had no quorum for so long.
+/// A leaving node also stops its services on its own after this long without quorum.
 const LEAVE_GRACE: Duration = Duration::from_secs(1);
 
-/// When it is.
+/// The current time and lease state.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
-    /// By the clock that never jumps.
+    /// The monotonic time.
     pub mono: Mono,
-    /// By the wall's.
+    /// The wall-clock time in milliseconds since 1970.
     pub unix_ms: u64,
-    /// The group's `may_act`.
+    /// Whether the node holds a valid lease (the group's `may_act`).
     pub may_act: bool,
 }
 
-/// What a manager begins with.
+/// The initial state of a manager.
 #[derive(Debug)]
 pub struct Setup {
-    /// Its node.
+    /// The local node.
     pub me: NodeId,
     /// The cluster's configuration.
     pub catalog: Catalog,
-    /// What was last given to [`Act::Keep`].
+    /// The value of the last [`Act::Keep`].
     pub kept: Kept,
-    /// What was last given to [`Act::Note`] since the machine started.
+    /// The value of the last [`Act::Note`] since the host booted.
     pub ledger: Ledger,
 }
 
@@ -66,37 +66,37 @@ enum Seat {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Way {
     Stays,
-    /// The others take its services. Something has happened for it last then.
+    /// The node is leaving, and the others take over its services. Holds the time of the last progress.
     Leaves(Mono),
-    /// It stops them by itself.
+    /// The node stops its services on its own.
     Ends,
-    /// They go on running.
+    /// The node leaves and its services keep running.
     Detaches,
-    /// They cannot be stopped.
+    /// The node leaves although its services cannot be stopped.
     Abandons,
     Gone,
 }
 
-/// See the crate.
+/// One node's service manager. The crate documentation lists its invariants.
 pub struct Manager {
     me: NodeId,
     catalog: Catalog,
     kept: Kept,
     seat: Seat,
-    /// Nodes that were lost before this one ever had the state; none: it has had it.
+    /// The nodes that were lost before this node first had the shared state. `None` once it has had the state.
     missed: Option<BTreeSet<NodeId>>,
     way: Way,
-    /// None: the node is active. Otherwise when the grace is over.
+    /// `None` while the node is active, or else the end of the grace period.
     inactive: Option<Mono>,
-    /// The agreed time, and when it was that.
+    /// The agreed time, and the local time at which it was observed.
     clock: Option<(u64, Mono)>,
     signs: Signs,
     worker: Worker,
     coordinator: Coordinator,
     retreat: Retreat,
-    /// The version and the number of cleanups for which the group was told that all is probed.
+    /// The configuration version and cleanup count for which this node has reported that probing is complete.
     probed: Option<(u64, u64)>,
-    /// Wishes that somebody waits for: the service, and whether the group has heard it.
+    /// The requests that a caller waits for, each with its service and whether the group has delivered it.
     wishes: BTreeMap<Ticket, (Option<String>, bool)>,
     last_wish: u64,
     telling: telling::Telling,
@@ -106,7 +106,7 @@ pub struct Manager {
 }
 
 impl Manager {
-    /// It begins to probe at the first [`Manager::poll`].
+    /// Creates a manager, which starts probing at the first [`Manager::poll`].
     pub fn new(now: Now, setup: Setup) -> Manager {
         let Setup { me, catalog, kept, ledger } = setup;
         let grace = catalog.grace;
@@ -127,7 +127,7 @@ impl Manager {
             retreat: Retreat::default(),
             probed: None,
             wishes: BTreeMap::new(),
-            // Wishes of an earlier daemon may still be on their way.
+            // An earlier daemon's requests may still be in flight, so do not reuse their tickets.
             last_wish: now.unix_ms << 16,
             telling: telling::Telling::default(),
             automatic: automatic::Automatic::default(),
@@ -138,7 +138,7 @@ impl Manager {
         manager
     }
 
-    /// The cluster goes by another cluster.conf.
+    /// Applies a new cluster.conf.
     pub fn configure(&mut self, catalog: Catalog) {
         self.catalog = catalog;
         self.worker.configure(&self.catalog);
@@ -147,8 +147,8 @@ impl Manager {
         self.tell_mistake();
     }
 
-    /// What the cluster knows of its nodes. After news it is looked up anew, and given before [`Manager::poll`]. Whether
-    /// anything has changed.
+    /// Updates the cluster's view of its nodes, and returns whether that has changed. After each group event, the caller must
+    /// look the view up again and pass it here before [`Manager::poll`].
     pub fn see(&mut self, now: Now, signs: &BTreeMap<NodeId, Sign>) -> bool {
         let is_news = self.signs.set(now.mono, signs);
         if is_news {
@@ -157,7 +157,7 @@ impl Manager {
         is_news
     }
 
-    /// An agent has ended. `is_strained`: the machine is so busy that anything may be late.
+    /// Reports an agent's result. `is_strained` means that the host is so overloaded that anything may time out.
     pub fn answered(&mut self, now: Now, ticket: Ticket, outcome: &Outcome, is_strained: bool) {
         let around =
             Around { now: now.mono, may_act: now.may_act, frozen: &self.kept.frozen, catalog: &self.catalog };
@@ -167,7 +167,8 @@ impl Manager {
         }
     }
 
-    /// The daemon is to end: [`Act::Part`] follows once its services are stopped, or with `detach` once no agent changes anything.
+    /// Begins the daemon's shutdown. [`Act::Part`] follows once its services have stopped or, with `detach`, once no agent is
+    /// changing anything.
     pub fn leave(&mut self, now: Now, detach: bool) {
         if self.way == Way::Stays {
             self.way = if detach { Way::Detaches } else { Way::Leaves(now.mono) };
@@ -175,14 +176,14 @@ impl Manager {
         }
     }
 
-    /// It leaves now, whatever still runs: the others take nothing of that over.
+    /// Leaves immediately, even if resources are still running. The other nodes do not take those over.
     pub fn abandon(&mut self) {
         if self.way != Way::Gone {
             self.way = Way::Abandons;
         }
     }
 
-    /// What the group has heard.
+    /// Handles a group event.
     pub fn hear(&mut self, now: Now, news: &News) {
         match news {
             News::Members(members) => self.regroup(members),
@@ -290,7 +291,7 @@ impl Manager {
             Orders { version, orders, .. } if counts => {
                 for (operation, instance) in orders.iter().filter(|(_, instance)| instance.node == self.me) {
                     let order = Order { operation: *operation, version: Some(*version) };
-                    // What it has begun by itself may undo what the plan counts on.
+                    // Actions that the node has started on its own may invalidate the plan's assumptions.
                     match self.probed {
                         Some(_) => self.worker.order(Key::of(instance), order, &mut self.out),
                         None => self.out.say(Message::Declined(Key::of(instance))),
@@ -312,7 +313,7 @@ impl Manager {
         }
     }
 
-    /// Only at what an admin may have touched: all services wait for a probe.
+    /// Probes again, but only the resources that an administrator may have touched, because all services wait for a probe.
     fn look_again(&mut self, change: &Change) {
         let catalog = &self.catalog;
         match change {
@@ -331,10 +332,10 @@ impl Manager {
     fn come_in(&mut self, now: Now, agreed: Agreed, has_founded: bool) {
         self.clock = Some((agreed.state.now_ms, now.mono));
         (self.seat, self.probed) = (Seat::In(Box::new(agreed)), None);
-        // What was said before was for nobody.
+        // Messages that were queued before the node had the state are obsolete.
         self.out.messages.retain(|message| matches!(message, Message::Nothing { .. }));
         self.out.say(Message::Hello(self.kept.clone()));
-        // Who left in order is fenced by nobody, and only those that were lost knew whether its services still run.
+        // A node that left cleanly is never fenced, and only the lost nodes knew whether its services are still running.
         if let Some(lost) = self.missed.take().filter(|lost| has_founded && !lost.is_empty()) {
             let others = self.catalog.rm.hosts.iter().map(|host| host.id).filter(|id| !lost.contains(id));
             self.out.say(Message::Doubt(others.collect()));
@@ -354,12 +355,12 @@ impl Manager {
         }
     }
 
-    /// When [`Manager::poll`] is due if nothing happens.
+    /// Returns the time at which [`Manager::poll`] is due if nothing else happens.
     pub fn deadline(&self) -> Mono {
         self.deadline
     }
 
-    /// What follows from all that has happened.
+    /// Returns the actions that result from all inputs so far.
     pub fn poll(&mut self, now: Now) -> Vec<Act> {
         if self.way == Way::Gone {
             self.out = Out::default();
@@ -437,7 +438,7 @@ impl Manager {
         }
     }
 
-    /// Whether there is a retreat, and it is over.
+    /// Stops this node's services on its own if there is a reason to. Returns true once that has finished.
     fn go_back(&mut self, now: Now, reason: Option<Reason>) -> bool {
         let Some(reason) = reason else {
             self.retreat.end();
@@ -475,7 +476,7 @@ impl Manager {
         }
     }
 
-    /// The last acts of a life in the group, where it is time for them.
+    /// Returns the final actions of this group membership, if they are due.
     fn end(&mut self, now: Now, has_retreated: bool) -> Vec<Act> {
         let mut acts = Vec::new();
         if matches!(self.seat, Seat::Evicted) && has_retreated {
@@ -499,7 +500,7 @@ impl Manager {
         if let Seat::In(agreed) = &self.seat
             && (detaches || !agreed.kept.detached.is_empty())
         {
-            // One that has just come may be the only one left to know.
+            // Wait for a node that has just joined, because it may become the only one that knows about detached nodes.
             if let Some(until) = self
                 .signs
                 .awaited(agreed, now.mono)
@@ -512,7 +513,7 @@ impl Manager {
         if let Seat::In(agreed) = &self.seat
             && detaches
         {
-            // This node hears no more who else detaches, and may be the first one back.
+            // This node will not learn which others detach after it, and it may be the first to return.
             let nodes = agreed.members.iter().map(|member| member.node);
             self.kept.detached.extend(nodes.filter(|&node| agreed.runs_something(node)));
             self.kept.serial = self.kept.serial.saturating_add(1);
@@ -527,7 +528,7 @@ impl Manager {
         acts
     }
 
-    /// Whether the group knows that this node leaves, and has nothing more for it to stop.
+    /// Whether the group knows that this node is leaving, and has nothing more for it to stop.
     fn is_held(&self, now: Now) -> bool {
         let Seat::In(agreed) = &self.seat else { return false };
         if !agreed.member(self.me).is_some_and(|me| me.is_leaving) || !agreed.under_way.is_empty() {

@@ -1,5 +1,5 @@
-//! How a node that joins the group comes by the state: the coordinator sends it as it was at the group's last change, and the
-//! newcomer goes through all news since. Where nobody has one, all begin with the same empty one.
+//! State transfer to a node that joins the group. The coordinator sends the state as of the last membership change, and the
+//! joining node replays all events since then. If no member has a state, all start with the same empty one.
 
 use std::collections::BTreeSet;
 
@@ -9,9 +9,9 @@ use ha_node::group::Members;
 use crate::agreed::Agreed;
 use crate::wire::{BATCH_BYTES_MAX, Message};
 
-/// Of a state.
+/// The maximum size of the encoded state.
 const STATE_BYTES_MAX: usize = 64 << 20;
-/// News that wait for it.
+/// The maximum number of events that are buffered until the state arrives.
 const MISSED_MAX: usize = 64 * 1024;
 
 enum Missed {
@@ -21,15 +21,15 @@ enum Missed {
 
 pub(crate) struct Newcomer {
     members: Members,
-    /// Who has no state, and the latest time that one of them has.
+    /// The members that have reported having no state, and the latest timestamp among their reports.
     empty_handed: (BTreeSet<NodeId>, u64),
     pieces: Vec<u8>,
     missed: Vec<Missed>,
 }
 
-/// The state in messages.
+/// Encodes the state as a series of messages.
 pub(crate) fn pieces(agreed: &Agreed) -> Vec<Message> {
-    // Nothing in it is a thing that postcard cannot write.
+    // postcard can serialize every field.
     let bytes = postcard::to_stdvec(agreed).unwrap_or_default();
     let count = bytes.len().div_ceil(BATCH_BYTES_MAX);
     let piece = |(at, bytes): (usize, &[u8])| Message::Piece {
@@ -41,7 +41,7 @@ pub(crate) fn pieces(agreed: &Agreed) -> Vec<Message> {
 }
 
 impl Newcomer {
-    /// Begins anew at each change of the group.
+    /// Starts a transfer. Each membership change restarts it.
     pub fn new(members: &Members) -> Newcomer {
         Newcomer {
             members: members.clone(),
@@ -51,7 +51,7 @@ impl Newcomer {
         }
     }
 
-    /// Whether the state that it got is a new one, since nobody had any.
+    /// Whether the state was newly created because no member had one.
     pub fn has_founded(&self) -> bool {
         self.members.all.iter().all(|node| self.empty_handed.0.contains(node))
     }
@@ -60,7 +60,8 @@ impl Newcomer {
         self.missed.push(Missed::Harmless(node));
     }
 
-    /// The state, once it is whole. After an error there is none until the group changes.
+    /// Handles a message, and returns the state once it is complete. After an error, the node has no state until the membership
+    /// changes.
     pub fn hear(&mut self, from: NodeId, at_ms: u64, message: Message) -> Result<Option<Agreed>, String> {
         let mut agreed = match message {
             Message::Nothing { place } if place == self.members.place => {

@@ -10,7 +10,7 @@ use crate::api::{ServiceState, ServiceStatus};
 use crate::status::Teller;
 
 impl Teller<'_> {
-    /// [`crate::api::Status::problems`]. `services` is in the order of the configuration.
+    /// Computes [`crate::api::Status::problems`]. `services` is in configuration order.
     pub fn problems(&self, services: &[ServiceStatus]) -> Vec<String> {
         let rm = &self.catalog.rm;
         let state = State {
@@ -67,7 +67,7 @@ impl Teller<'_> {
         Some(format!("{operation} of {resource} failed on {node} ({reason})"))
     }
 
-    /// Instances that have failed and are not recovered yet.
+    /// Describes the instances that have failed and have not recovered yet.
     fn failed_instances(&self, service: &Service) -> impl Iterator<Item = String> {
         let resources = self.catalog.rm.resources[service.resources.clone()].iter();
         let instances = resources.flat_map(|one| self.instances_of(&one.name).map(move |found| (one, found)));
@@ -86,14 +86,14 @@ impl Teller<'_> {
         })
     }
 
-    /// None if the ban concerns a node that is absent: its next join lifts the ban.
+    /// Describes a ban. Returns `None` if it concerns an absent node, because that node's next join lifts the ban.
     fn banned(&self, service: &Service, ban: Ban) -> Option<String> {
         let (rm, name) = (&self.catalog.rm, &service.name);
         let host = ban.host.map(|host| &rm.hosts[host]);
         if host.is_some_and(|host| self.agreed.member(host.id).is_none()) {
             return None;
         }
-        // A tree is banned by its root, whichever of its resources failed.
+        // A tree's ban is recorded on its root, whichever of its resources failed.
         let suspects =
             if service.tree.is_some() { service.resources.clone() } else { ban.resource..ban.resource + 1 };
         let failure =
@@ -105,11 +105,11 @@ impl Teller<'_> {
         ))
     }
 
-    /// A service that has nothing left to do, and still lacks a resource or its promoted role.
+    /// Describes a service that has no pending actions, but still lacks a resource or its promoted role.
     fn unplaced(&self, service: &Service, status: &ServiceStatus) -> Option<String> {
         let (rm, name) = (&self.catalog.rm, &service.name);
         let resources = &rm.resources[service.resources.clone()];
-        // These states have notices of their own, or are the administrator's choice.
+        // These states have their own notices, or are the administrator's choice.
         let is_suspended = rm.policy.maintenance
             || status.frozen
             || resources.iter().any(|resource| resource.meta.unmanaged)

@@ -1,4 +1,4 @@
-//! A node gives its services up without a word from others: it has no quorum, is evicted, or ends.
+//! Stops a node's services without orders from the coordinator, because the node has no quorum, was evicted, or is shutting down.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,23 +13,23 @@ use crate::course::Course;
 use crate::wire::Key;
 use crate::worker::{Order, Worker};
 
-/// Until a stop that has failed is tried again.
+/// The delay before a failed stop is retried.
 const AGAIN: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reason {
-    /// As `no-quorum-policy` says.
+    /// Follow `no-quorum-policy`.
     NoQuorum,
-    /// All that admins do not have to themselves.
+    /// Stop everything that is not left to administrators.
     Ends,
-    /// Also what it has in maintenance: the others take that over.
+    /// Also stop the resources of a node in maintenance, because the other nodes take them over.
     Evicted,
 }
 
 #[derive(Default)]
 pub(crate) struct Retreat {
     course: Course,
-    /// No new plan before.
+    /// The earliest time for a new plan.
     pub rests_until: Mono,
 }
 
@@ -41,12 +41,12 @@ impl Retreat {
         }
     }
 
-    /// It begins nothing more.
+    /// Cancels the remaining steps.
     pub fn end(&mut self) {
         *self = Retreat::default();
     }
 
-    /// Gives the orders that are next; whether there is nothing left to do.
+    /// Issues the next orders. Returns whether there is nothing left to do.
     pub fn turn(
         &mut self,
         reason: Reason,
@@ -70,7 +70,7 @@ impl Retreat {
                 _ => NoQuorum::Stop,
             };
             rm.hosts.iter_mut().for_each(|host| host.maintenance &= reason != Reason::Evicted);
-            // There is nobody to fence, and nothing else may hold a stop up.
+            // There is no cluster to fence this node, and no other policy may block a stop.
             rm.resources
                 .iter_mut()
                 .flat_map(|resource| &mut resource.ops)

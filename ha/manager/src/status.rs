@@ -1,4 +1,4 @@
-//! What admins are told of the state.
+//! Builds the status report for administrators.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,12 +18,12 @@ pub(crate) struct Teller<'a> {
     pub at: Moment,
 }
 
-/// Of one service.
+/// The current activity of one service.
 #[derive(Default)]
 struct Doings {
     owners: BTreeSet<NodeId>,
     failed: BTreeSet<Operation>,
-    /// Under way, and planned.
+    /// The operations in flight, followed by the planned ones.
     begun: BTreeSet<Operation>,
     planned: BTreeSet<Operation>,
 }
@@ -61,7 +61,7 @@ impl Teller<'_> {
             _ if matches!(self.agreed.absent.get(&node), Some(Absence::Detached { .. })) => {
                 NodeState::Detached
             }
-            // One that looks at a new configuration has been there all along.
+            // A node that is probing for a new configuration has been online all along.
             Some(Presence::Joining) if self.agreed.member(node).is_some_and(|member| member.has_reported) => {
                 NodeState::Online
             }

@@ -1,4 +1,5 @@
-//! What outlives the daemon: admins' wishes for good, and what runs on the node until the machine starts anew.
+//! The state that outlives the daemon: administrative settings, which are permanent, and the ledger of running resources, which
+//! lasts until the host reboots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::Job;
 use crate::wire::Key;
 
-/// What all nodes keep alike. Where they come together with different ones, the latest counts.
+/// The administrative settings that every node persists. If nodes join with different versions, the latest wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
-    /// Grows with each change.
+    /// Increases with each change.
     pub(crate) serial: u64,
     pub(crate) enabled: BTreeMap<String, bool>,
     pub(crate) frozen: BTreeSet<String>,
@@ -26,16 +27,16 @@ impl Stored for Kept {
     const VERSION: u32 = 1;
 }
 
-/// What may run on this node, and how it is stopped whatever the configuration says by then.
+/// The resources that may be running on this node, and how to stop them even if the configuration has changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
     pub(crate) entries: Vec<(Key, Entry)>,
-    /// By service: what its agent has said of its promotion.
+    /// The promotion score that each service's agent has reported.
     pub(crate) scores: BTreeMap<String, Score>,
 }
 
 impl Ledger {
-    /// Nothing runs.
+    /// Whether no resource is running.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -48,12 +49,13 @@ impl Stored for Ledger {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub job: Job,
-    /// The highest that it may have.
+    /// The highest role that the instance may have.
     pub role: Role,
-    /// A manager has started it.
+    /// Whether a manager started the instance.
     pub is_ours: bool,
-    /// An agent has begun to change it, and has not succeeded: no monitor proves that nothing is left of it.
+    /// Whether an agent has begun to change the instance and has not succeeded. No monitor can then prove that nothing of it is
+    /// left.
     pub is_torn: bool,
-    /// Its place among the starts of this node.
+    /// The instance's position in this node's start order.
     pub serial: u64,
 }

@@ -1,4 +1,4 @@
-//! What the planner is given: the agreed state, by this node's configuration and by what it sees of nodes outside of the group.
+//! Builds the planner's input from the agreed state, this node's configuration, and its view of the nodes outside the group.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,28 +12,28 @@ use crate::agreed::{Absence, Agreed};
 use crate::catalog::Catalog;
 use crate::course::Course;
 
-/// For a node of the cluster to join the group. One of an earlier release never does.
+/// How long to wait for a cluster member to join the group. A node that runs an earlier release never joins.
 pub const PATIENCE: Duration = Duration::from_secs(15);
 
-/// What the cluster knows of a node, whether it is in the group or not.
+/// A node's state in the cluster, whether or not it is in the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sign {
-    /// It is a member: it is about to say what runs on it.
+    /// The node is a member, and is about to report what runs on it.
     Member,
-    /// It was evicted, knows it, and stops its services.
+    /// The node knows that it was evicted, and is stopping its services.
     Stale,
-    /// It is being fenced.
+    /// The node is being fenced.
     Victim,
-    /// Fencing switched it off when the cluster started, and it has not been a member since.
+    /// Fencing powered off the node when the cluster started, and it has not been a member since.
     PoweredOff,
 }
 
-/// [`Sign`]s, and since when.
+/// Each node's [`Sign`], and the time since which it has applied.
 #[derive(Default)]
 pub(crate) struct Signs(BTreeMap<NodeId, (Sign, Mono)>);
 
 impl Signs {
-    /// Whether they are others than before.
+    /// Replaces the signs, and returns whether they have changed.
     pub fn set(&mut self, now: Mono, signs: &BTreeMap<NodeId, Sign>) -> bool {
         let since =
             |node, sign| self.0.get(&node).filter(|(old, _)| *old == sign).map_or(now, |(_, since)| *since);
@@ -45,7 +45,7 @@ impl Signs {
         matches!(self.0.get(&node), Some((Sign::PoweredOff, _)))
     }
 
-    /// Until when a member of the cluster is waited for that has no state yet.
+    /// Returns the deadline for waiting for cluster members that do not have the state yet.
     pub fn awaited(&self, agreed: &Agreed, now: Mono) -> Option<Mono> {
         let is_new = |node| !agreed.member(node).is_some_and(|member| member.is_informed);
         let new = self.0.iter().filter(|(node, (sign, _))| *sign == Sign::Member && is_new(**node));
@@ -53,21 +53,21 @@ impl Signs {
     }
 }
 
-/// When it is.
+/// The current time by each clock.
 #[derive(Clone, Copy)]
 pub(crate) struct Moment {
     pub mono: Mono,
     pub unix_ms: u64,
-    /// By [`State::now_ms`].
+    /// The time on the clock of [`State::now_ms`].
     pub agreed_ms: u64,
 }
 
 pub(crate) struct View<'a> {
     pub rm: Cow<'a, Rm>,
     pub state: State,
-    /// Fenced nodes of which nothing more is to be heard.
+    /// The fenced nodes from which no further report is expected.
     pub vacant: Vec<NodeId>,
-    /// It changes by itself then.
+    /// The time at which the view changes even without an event.
     pub until: Mono,
 }
 
@@ -127,7 +127,7 @@ impl<'a> View<'a> {
 
     fn flaws(&mut self, agreed: &Agreed, catalog: &Catalog) {
         for (instance, run) in &mut self.state.running {
-            // A probe that fails is no reason to restart what runs well elsewhere.
+            // A failed probe is no reason to restart a resource that runs well elsewhere.
             let is_doubtful = |run: &Run| run.flaw == Some(Flaw::LeftOver) || run.failed.is_some();
             if is_doubtful(run) {
                 let on = |node| Instance { node: NodeId(node), ..instance.clone() };
@@ -160,29 +160,30 @@ impl<'a> View<'a> {
     }
 }
 
-/// `ms` after `now`; a time that is far off is looked at again after a day.
+/// Returns the time `ms` after `now`, capped at one day so that a distant deadline is re-evaluated.
 pub(crate) fn after(now: Mono, ms: u64) -> Mono {
     now + Duration::from_millis(ms.min(24 * 3600 * 1000))
 }
 
-/// What is to be done.
+/// The plan, and which constraint groups are busy.
 pub(crate) struct Outlook {
-    /// For the time after all that is under way has succeeded.
+    /// The plan for the state in which all operations in flight have succeeded.
     pub plan: Plan,
-    /// Families in which something is under way. Their part of the plan is a guess, and is not begun. None: all.
+    /// The constraint groups that have operations in flight. Their part of the plan is speculative, and is not started. `None`
+    /// stands for all groups.
     pub busy: BTreeSet<Option<usize>>,
-    /// The same, with those that have steps.
+    /// The busy groups, and those that have planned steps.
     pub restless: BTreeSet<Option<usize>>,
     pub vacant: Vec<NodeId>,
     pub nodes: BTreeMap<NodeId, Presence>,
-    /// It changes by itself then.
+    /// The time at which the plan changes even without an event.
     pub until: Mono,
 }
 
 impl Outlook {
     pub fn of(agreed: &Agreed, catalog: &Catalog, signs: &Signs, at: Moment) -> Outlook {
         let View { rm, mut state, vacant, until } = View::of(agreed, catalog, signs, at);
-        // All steps wait for the end of what is in no family.
+        // All steps wait for the operations that belong to no constraint group.
         let family = |state: &State, instance: &Instance| {
             let is_left_over =
                 state.running.get(instance).is_some_and(|run| run.flaw == Some(Flaw::LeftOver));
@@ -210,7 +211,7 @@ impl Outlook {
         }
     }
 
-    /// Whether nothing is left to do for a family, or for all.
+    /// Whether nothing is left to do for a constraint group or, with `None`, for any.
     pub fn is_settled(&self, family: Option<usize>) -> bool {
         match family {
             Some(_) => !self.restless.contains(&None) && !self.restless.contains(&family),
@@ -218,7 +219,7 @@ impl Outlook {
         }
     }
 
-    /// Whether a step of that family, or of any, waits for nothing.
+    /// Whether a step of this constraint group or, with `None`, of any group is ready to start.
     pub fn can_go_on(&self, catalog: &Catalog, family: Option<usize>) -> bool {
         let mut course = Course::new(&self.plan, |_, _| true);
         std::iter::from_fn(|| course.next())
@@ -227,7 +228,7 @@ impl Outlook {
 
     pub fn may_begin(&self, catalog: &Catalog, instance: &Instance) -> bool {
         let family = catalog.family_of(&instance.resource);
-        // The stop of what the configuration has lost may bear on anything.
+        // Stopping a resource that is no longer configured may affect anything.
         !self.busy.contains(&None) && family.map_or(self.busy.is_empty(), |_| !self.busy.contains(&family))
     }
 }

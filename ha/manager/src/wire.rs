@@ -1,4 +1,4 @@
-//! What the managers of a cluster say to each other: a version, the sender's time, and a [`Message`].
+//! The wire format between a cluster's managers: a version, the sender's time, and a [`Message`].
 
 use base::NodeId;
 use ha_conf::rm::{Operation, Role, Score};
@@ -10,10 +10,10 @@ use crate::stored::Kept;
 
 /// The first byte of each message.
 const VERSION: u8 = 1;
-/// Of a message that carries a list, or a piece of the state: the rest follows in others.
+/// The maximum size of a message that carries a list or a piece of the state. The rest follows in further messages.
 pub(crate) const BATCH_BYTES_MAX: usize = ha_node::group::MESSAGE_BYTES_MAX / 2;
 
-/// A resource on the node that speaks.
+/// Identifies a resource instance on the sending node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Key {
     /// [`ha_conf::rm::Resource::name`].
@@ -37,13 +37,13 @@ impl Key {
 pub(crate) struct Sight {
     pub role: Role,
     pub digest: u32,
-    /// A manager has started it.
+    /// Whether a manager started the instance.
     pub is_ours: bool,
-    /// Its place among the starts of its node.
+    /// The instance's position in its node's start order.
     pub serial: u64,
 }
 
-/// How an agent has failed.
+/// The details of an agent's failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Trouble {
     pub operation: Operation,
@@ -53,7 +53,7 @@ pub(crate) struct Trouble {
     pub took_ms: u64,
 }
 
-/// An admin's wish, in terms that need no configuration.
+/// An administrative request, resolved so that applying it needs no configuration.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Change {
     Enable { service: String, resources: Vec<String>, to: Option<NodeId> },
@@ -68,22 +68,23 @@ pub(crate) enum Change {
     Halt(bool),
 }
 
-/// `place` is that of the group's members; `turn` that of the state which the coordinator went by.
+/// A message between managers. `place` identifies the group's membership, and `turn` is the state generation that the coordinator
+/// planned from.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Message {
     /// The sender has no state.
     Nothing {
         place: u64,
     },
-    /// A piece of the state as it was at that place.
+    /// A piece of the state as of that membership.
     Piece {
         place: u64,
         bytes: Vec<u8>,
         is_last: bool,
     },
-    /// What the sender has kept of admins' wishes.
+    /// The administrative settings that the sender has persisted.
     Hello(Kept),
-    /// What runs on the sender is not known until it says `Probed`.
+    /// The sender's running resources are unknown until it sends `Probed`.
     Probing,
     Found {
         key: Key,
@@ -109,9 +110,9 @@ pub(crate) enum Message {
         digest: u32,
         trouble: Trouble,
     },
-    /// An order is not carried out.
+    /// The sender will not execute an order.
     Declined(Key),
-    /// What had failed answers its monitor again.
+    /// A failed instance passes its monitor again.
     Well(Key),
     Score {
         service: String,
@@ -121,34 +122,34 @@ pub(crate) enum Message {
         ticket: u64,
         change: Change,
     },
-    /// A move is over.
+    /// A move has finished.
     Arrived {
         turn: u64,
         service: String,
         stays: Option<NodeId>,
     },
-    /// Nothing runs on a node that was fenced, and it is not about to come back.
+    /// A fenced node runs nothing, and is not about to rejoin.
     Vacant {
         turn: u64,
         node: NodeId,
     },
-    /// The configuration has these names no more.
+    /// These names are no longer in the configuration.
     Forget {
         turn: u64,
         names: Vec<String>,
     },
-    /// The sender gives its services up.
+    /// The sender is releasing its services.
     Leaving,
-    /// It takes no more orders.
+    /// The sender accepts no more orders.
     Parting {
         runs_nothing: bool,
     },
-    /// The state was lost with the last node that had it: these may have detached.
+    /// The state was lost with the last node that had it, so these nodes may have detached.
     Doubt(Vec<NodeId>),
 }
 
 pub(crate) fn encode(at_ms: u64, message: &Message) -> Vec<u8> {
-    // Nothing in it is a thing that postcard cannot write.
+    // postcard can serialize every field.
     postcard::to_extend(&(at_ms, message), vec![VERSION]).unwrap_or_default()
 }
 

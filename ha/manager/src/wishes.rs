@@ -1,4 +1,4 @@
-//! What an admin asks for: whether it can be, and what the group is told.
+//! Validates administrative requests and converts them to group messages.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ fn no<T>(refusal: Refusal, words: String) -> Result<T, Refused> {
 }
 
 impl Catalog {
-    /// The resources that `name` stands for.
+    /// Returns the resources that `name` refers to.
     pub(crate) fn named(&self, name: &str) -> Result<std::ops::Range<usize>, Refused> {
         let direct = self.resource(name).map(|at| at..at + 1);
         self.rm.named(name).or(direct).ok_or_else(|| {
@@ -48,7 +48,7 @@ impl Catalog {
 }
 
 impl Judge<'_> {
-    /// The change, and the service that it is about.
+    /// Validates a request, and returns the change and the service that it affects.
     pub fn change(&self, wish: &Wish) -> Result<(Change, Option<usize>), Refused> {
         let catalog = self.catalog;
         let name = match wish {
@@ -162,7 +162,7 @@ impl Judge<'_> {
         }
     }
 
-    /// Where it runs, or is promoted if it can be.
+    /// Returns the nodes on which the service runs or, if it is promotable, is promoted.
     fn owners(&self, service: &Service, state: &State) -> BTreeSet<NodeId> {
         let is_promotable = service.clone.is_some_and(|clone| clone.promoted_max.is_some());
         let (root, role) = (
@@ -177,7 +177,7 @@ impl Judge<'_> {
             .collect()
     }
 
-    /// Nothing is stopped for a move that would not arrive.
+    /// Validates a move by simulating it, so that nothing is stopped for a move that cannot succeed.
     fn journey(
         &self,
         index: usize,
@@ -236,7 +236,7 @@ impl Judge<'_> {
     }
 }
 
-/// The state after `change`, and after the probes that it asks for have found nothing new.
+/// Returns the state after `change`, assuming that the probes that it triggers find nothing new.
 pub(crate) fn with(agreed: &Agreed, change: &Change) -> Agreed {
     let mut after = agreed.clone();
     if let Some(from) = agreed.coordinator() {

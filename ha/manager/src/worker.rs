@@ -1,4 +1,4 @@
-//! What runs on this node: it carries orders out, probes and monitors. One agent at a time for each instance.
+//! Manages the resources on this node: executes orders, probes and monitors. Each instance runs at most one agent at a time.
 
 mod answers;
 
@@ -15,52 +15,54 @@ use crate::catalog::{Catalog, Job};
 use crate::stored::{Entry, Ledger};
 use crate::wire::{Key, Message, Sight, Trouble};
 
-/// Agents that change something at once.
+/// The maximum number of concurrent agents that change a resource's state.
 const CHANGES_MAX: usize = 64;
-/// Probes and monitors at once: those that hang keep no service from starting.
+/// The maximum number of concurrent probes and monitors. The limit is separate, so that hung ones cannot keep a service from
+/// starting.
 const LOOKS_MAX: usize = 32;
-/// Until it is asked again whether the node may act.
+/// The delay before checking again whether the node holds a valid lease.
 const MOMENT: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 struct Slot {
-    /// It runs, or may.
+    /// Set if the instance is or may be running.
     entry: Option<Entry>,
     order: Option<Order>,
     run: Option<Running>,
-    /// With which digest it was last known here, and whether it was unmanaged then. None: it has to be probed.
+    /// The digest with which the instance's state was last known, and whether it was unmanaged then. `None` means that it must be
+    /// probed.
     known: Option<(u32, bool)>,
-    /// Of the next monitor.
+    /// When the next monitor is due.
     due: Mono,
-    /// Since when monitors are late, and how many were.
+    /// Since when monitors have been timing out, and how many have.
     late: Option<(Mono, u32)>,
-    /// What the others were told last, until it is well.
+    /// The failure that was last reported to the other nodes, until the instance recovers.
     trouble: Option<Trouble>,
 }
 
 #[derive(Clone, Copy)]
 pub(crate) struct Order {
     pub operation: Operation,
-    /// The `config_version` that it was planned by. None: this node has, by itself.
+    /// The `config_version` that the order was planned with, or `None` if this node issued the order itself.
     pub version: Option<u64>,
 }
 
 struct Running {
     job: Job,
     since: Mono,
-    /// None: a probe or monitor.
+    /// The order being executed, or `None` for a probe or monitor.
     order: Option<Order>,
-    /// Of a probe, 0.
+    /// The monitor interval, which is 0 for a probe.
     interval_ms: u64,
-    /// Something has asked for a probe since it began.
+    /// Whether a new probe has been requested since this run began.
     is_void: bool,
 }
 
-/// What a turn goes by.
+/// The context for one iteration of the worker.
 pub(crate) struct Around<'a> {
     pub now: Mono,
     pub may_act: bool,
-    /// No monitors for these services.
+    /// The frozen services, which are not monitored.
     pub frozen: &'a BTreeSet<String>,
     pub catalog: &'a Catalog,
 }
@@ -71,9 +73,9 @@ pub(crate) struct Worker {
     scores: BTreeMap<String, Score>,
     tickets: BTreeMap<Ticket, Key>,
     next_ticket: u64,
-    /// The ledger has changed since it was written.
+    /// Whether the ledger has changed since it was last written.
     is_changed: bool,
-    /// Orders that have begun, and those that have ended: whether well.
+    /// The orders that have started, followed by those that have finished, each with whether it succeeded.
     pub begun: Vec<(Key, Operation)>,
     pub ended: Vec<(Key, Order, bool)>,
     pub deadline: Mono,
@@ -121,12 +123,12 @@ impl Worker {
         self.slots.iter().filter_map(|(key, slot)| Some((key, slot.entry.as_ref()?)))
     }
 
-    /// Whether the last change of that instance has succeeded, and it runs.
+    /// Whether the instance is running and its last change succeeded.
     pub fn is_up(&self, key: &Key) -> bool {
         self.slots.get(key).and_then(|slot| slot.entry.as_ref()).is_some_and(|entry| !entry.is_torn)
     }
 
-    /// For a plan of this node alone, in which a stop that has failed is tried again.
+    /// Returns the running instances for a node-local plan, in which a failed stop is retried.
     pub fn runs(&self) -> impl Iterator<Item = (&Key, Run)> {
         self.slots.iter().filter_map(|(key, slot)| {
             let entry = slot.entry.as_ref()?;
@@ -137,18 +139,18 @@ impl Worker {
         })
     }
 
-    /// No order waits or runs.
+    /// Whether no order is queued or running.
     pub fn is_idle(&self) -> bool {
         self.slots.values().all(Slot::is_idle)
     }
 
-    /// Whether an order that the node has given itself waits or runs.
+    /// Whether an order that this node issued itself is queued or running.
     pub fn is_on_its_own(&self) -> bool {
         let orders = |slot: &Slot| slot.order.into_iter().chain(slot.run.as_ref().and_then(|run| run.order));
         self.slots.values().flat_map(orders).any(|order| order.version.is_none())
     }
 
-    /// Nothing is left to probe.
+    /// Whether all instances have been probed.
     pub fn knows_all(&self) -> bool {
         self.slots.values().all(|slot| slot.known.is_some())
     }
@@ -183,18 +185,18 @@ impl Worker {
         self.scores.retain(|service, _| !is_gone(service));
     }
 
-    /// These resources are probed again.
+    /// Schedules the matching resources to be probed again.
     pub fn forget(&mut self, is_meant: impl Fn(&String) -> bool) {
         self.slots.iter_mut().filter(|(key, _)| is_meant(&key.resource)).for_each(|(_, slot)| slot.forget());
     }
 
-    /// Tells all that is known, to a group that knows nothing of this node.
+    /// Reports the complete local state to a group that knows nothing about this node.
     pub fn report(&self, out: &mut Out) {
         for (key, slot) in self.slots.iter().filter(|(_, slot)| slot.known.is_some()) {
             let Some(entry) = &slot.entry else { continue };
             out.say(found(key, Some(entry)));
             if let Some(trouble) = &slot.trouble {
-                // A stop that has failed has had its fence.
+                // A failed stop has already caused its fence, so report it as a failed monitor.
                 let trouble = Trouble { operation: Operation::Monitor, ..trouble.clone() };
                 out.say(Message::Failed { key: key.clone(), digest: entry.job.digest, trouble });
             }
@@ -211,7 +213,7 @@ impl Worker {
         }
     }
 
-    /// Gives back the orders of others that have not begun.
+    /// Declines the coordinator's orders that have not started.
     pub fn decline(&mut self, out: &mut Out) {
         for (key, slot) in &mut self.slots {
             if slot.order.take_if(|order| order.version.is_some()).is_some() {
@@ -236,7 +238,7 @@ impl Worker {
         }
     }
 
-    /// Begins what can begin.
+    /// Starts all agents that are ready to run.
     pub fn turn(&mut self, around: &Around, out: &mut Out) {
         let catalog = around.catalog;
         self.slots.retain(|key, slot| {
@@ -252,7 +254,7 @@ impl Worker {
         let wants = |slot: &Slot| slot.order.is_some() || slot.known.is_none() || slot.entry.is_some();
         let mut free: Vec<_> =
             self.slots.iter().filter(|(_, slot)| slot.run.is_none() && wants(slot)).collect();
-        // Probes hold everybody up, and monitors that are always due must not starve the others.
+        // Probes come first because everything waits for them. Monitors that are always due must not starve the others.
         free.sort_by_key(|(_, slot)| (slot.known.is_some(), slot.due));
         let free: Vec<Key> = free.into_iter().map(|(key, _)| key.clone()).collect();
         let mut calls = Vec::new();
@@ -343,7 +345,7 @@ impl Worker {
         Some(run)
     }
 
-    /// The other services' instances of the same resource of rgmanager's.
+    /// Returns the other services' instances of the same shared rgmanager resource.
     fn sharers<'a>(&'a self, key: &'a Key, job: &'a Job) -> impl Iterator<Item = &'a Slot> {
         let others = job.shared.iter().flat_map(|_| &self.slots).filter(move |(other, _)| *other != key);
         others
@@ -351,7 +353,8 @@ impl Worker {
             .filter(|slot| slot.entry.as_ref().is_some_and(|entry| entry.job.shared == job.shared))
     }
 
-    /// Once all is probed: what services share is found for each of them, and belongs to those that run.
+    /// Assigns shared resources after probing. A probe finds such a resource once for each service, but it belongs only to the
+    /// services that are running.
     pub fn attribute(&mut self, out: &mut Out) {
         let has_root = |entry: &Entry| self.is_up(&Key { resource: entry.job.root.clone(), number: 0 });
         let is_anothers = |(key, entry): &(&Key, &Entry)| {

@@ -1,4 +1,4 @@
-//! What passes between the machine and the node that drives it.
+//! The inputs and outputs of the membership state machine.
 
 use std::time::Duration;
 
@@ -10,95 +10,93 @@ use serde::{Deserialize, Serialize};
 use crate::change::EPOCH_MAX;
 use crate::wire::{decode_views, encode_views};
 
-/// Bytes of one broadcast at most.
+/// The maximum size of a broadcast.
 pub const BROADCAST_BYTES_MAX: usize = 256 * 1024;
-/// Broadcasts of one node that are not delivered yet.
+/// The maximum number of one node's undelivered broadcasts.
 pub const PENDING_MAX: usize = 4096;
-/// Bytes of the name of a group.
+/// The maximum length of a group name in bytes.
 pub const GROUP_BYTES_MAX: usize = 128;
 
-/// Who decides which side of a partition may go on (ha/quorum). What it knows travels with each change of views: it is
-/// opaque here.
+/// Decides which partition may continue (see ha/quorum). Its state, which is opaque to this crate, is exchanged in every view
+/// change.
 pub trait Judge {
-    /// What this node knows, from stable storage on.
+    /// Returns this node's encoded quorum state, which initially comes from stable storage.
     fn knowledge(&self) -> Vec<u8>;
 
-    /// At the proposer: whether a view would be quorate.
+    /// Decides on the proposer whether a view would be quorate.
     fn judge(&mut self, case: &Case<'_>) -> Verdict;
 
-    /// The view may come to be: from now on this node knows `knowledge`. It is on stable storage before anybody acts on it.
+    /// Adopts `knowledge`, because the view may be installed. It is persisted before any node acts on it.
     fn learn(&mut self, knowledge: &[u8]);
 
-    /// The view is there.
+    /// Reports that the view has been installed.
     fn installed(&mut self, view: &View);
 
-    /// The view that this node judged last is one of it alone, which may go on since everybody else was proven harmless. They may
-    /// have been in later views than it knows of.
+    /// Whether the view that this node judged last contains only itself, and may continue because all other nodes are proven
+    /// fenced. Those nodes may have been in later views than this node knows of.
     fn outlives(&self) -> bool {
         false
     }
 }
 
-/// What a [`Judge`] says.
+/// The decision of a [`Judge`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
-    /// The view may go on.
+    /// Whether the view has quorum.
     pub quorate: bool,
-    /// What all of its members shall know.
+    /// The quorum state that all members of the view adopt.
     pub knowledge: Vec<u8>,
 }
 
-/// What every call gets from outside.
+/// The context that every call receives.
 pub struct Cx<'a> {
-    /// Now.
+    /// The current monotonic time.
     pub now: Mono,
-    /// Who decides about quorum.
+    /// The quorum logic.
     pub judge: &'a mut dyn Judge,
 }
 
-/// How the machine is set up.
+/// The configuration of the membership state machine.
 #[derive(Clone, Debug)]
 pub struct MembershipConfig {
-    /// This node.
+    /// The local node.
     pub me: NodeId,
-    /// Its present life.
+    /// The local node's incarnation.
     pub incarnation: Incarnation,
-    /// Its votes: where not everybody reaches everybody, the heavier part stays together.
+    /// The local node's votes. If connectivity is only partial, the set of nodes with more votes stays together.
     pub weight: u32,
-    /// What is on stable storage.
+    /// The state read from stable storage.
     pub stored: Stored,
-    /// How long a round of agreement may take before it is begun anew without those who did not answer (Totem's
-    /// `consensus`).
+    /// The timeout for a round of agreement, after which it restarts without the nodes that did not reply (Totem's `consensus`).
     pub consensus: Duration,
-    /// How long a round waits for a member's stable storage. One that takes longer stays out until it answers.
+    /// How long a round waits for a member's stable storage. A member that takes longer is excluded until it replies.
     pub storing: Duration,
-    /// How long a change is waited for to be complete before views are changed: several nodes that are lost, or come,
-    /// within this time make one change.
+    /// How long connectivity may settle before a view change. Nodes that fail or join within this time cause a single change.
     pub settle: Duration,
-    /// How far apart two nodes may notice that a third one is lost.
+    /// The maximum difference between the times at which two nodes notice that a third is lost.
     pub spread: Duration,
-    /// How long a node may be silent until it counts as lost.
+    /// The silence after which a node is declared lost.
     pub silence: Duration,
-    /// How long nodes that just started wait for others before they form a view.
+    /// How long newly started nodes wait for others before they form a view.
     pub join: Duration,
-    /// How many there are: when all of them are here, nobody is waited for.
+    /// The number of configured nodes. Once all are present, there is no further wait.
     pub nodes: usize,
 }
 
-/// What goes on stable storage.
+/// The state that is persisted on stable storage.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stored {
-    /// The greatest epoch that was promised.
+    /// The highest epoch that the node has promised.
     pub epoch: Epoch,
-    /// What the judge knows.
+    /// The judge's encoded state.
     pub knowledge: Vec<u8>,
-    /// Quorate views that this node saw and others may go by, encoded: a node that holds the state of an earlier one learns
-    /// from it that it is stale, also after a restart.
+    /// The encoded quorate views that this node has seen and that others may depend on. From these, a node that holds the state
+    /// of an earlier view learns that it is stale, even after a restart.
     pub views: Vec<u8>,
 }
 
 impl Stored {
-    /// Whether a node wrote this.
+    /// Whether this is a valid state that a node could have written.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         let views = self.views.is_empty() || !decode_views(&self.views).is_empty() || self.views == [0];
@@ -111,7 +109,7 @@ impl Stored {
         decode_views(&self.views).is_empty()
     }
 
-    /// Without the older half of its views; false where there is one at most. For a place that is too small for all.
+    /// Drops the older half of the views, for storage that is too small for all of them. Returns false if there is at most one.
     pub fn forget_views(&mut self) -> bool {
         let mut views = decode_views(&self.views);
         let half = views.len() / 2;
@@ -121,69 +119,70 @@ impl Stored {
     }
 }
 
-/// What the node does next, in order.
+/// An action for the node to perform. Actions must be performed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Send this to the peer over its link. Where the link is down it is lost, and the machine hears of that.
+    /// Send a message over the peer's link. If the link is down, the message is lost, and the state machine is told about the
+    /// link.
     Send {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
-        /// What.
+        /// The encoded message.
         bytes: Bytes,
     },
-    /// Put this on stable storage in place of what was there, then call `persisted` with the number. What depends on it
-    /// waits.
+    /// Replace the state on stable storage, then call `persisted` with the number. Dependent work waits until then.
     Persist {
-        /// Comes back.
+        /// The number to pass to `persisted`.
         number: u64,
-        /// What.
+        /// The state to write.
         stored: Stored,
     },
-    /// The present view is about to be replaced: nothing is delivered until the next one, and nobody may begin anything
-    /// that needs the quorum.
+    /// The current view is about to be replaced. Nothing is delivered until the next view, and nothing that needs quorum may
+    /// start.
     Interrupted,
-    /// A new view is installed. Everything delivered before belongs to the one before.
+    /// A new view is installed. Everything delivered earlier belongs to the previous view.
     View {
-        /// Which.
+        /// The new view.
         view: View,
-        /// How many entries the log had before it.
+        /// The number of log entries before the view.
         place: u64,
     },
-    /// A message, in the total order of all quorate views.
+    /// A delivered message, in the total order across all quorate views.
     Deliver {
-        /// Its group.
+        /// The message's group.
         group: String,
-        /// Who sent it.
+        /// The sender.
         from: NodeId,
-        /// Its bytes.
+        /// The message's content.
         bytes: Vec<u8>,
-        /// Its place in the log, the same on all nodes.
+        /// The message's position in the log, which is the same on all nodes.
         place: u64,
     },
-    /// A group has other members.
+    /// A group's membership has changed.
     Group {
-        /// Which.
+        /// The group's name.
         group: String,
-        /// All of them now, by id.
+        /// The current members, sorted by ID.
         members: Vec<NodeId>,
-        /// Who came.
+        /// The nodes that joined.
         joined: Vec<NodeId>,
-        /// Who left, or was lost.
+        /// The nodes that left or were lost.
         left: Vec<NodeId>,
-        /// The place in the log of what changed it, the same on all nodes; with a view, that of the last entry before.
+        /// The log position of the change, which is the same on all nodes. For a view change, this is the position of the last
+        /// entry before it.
         place: u64,
     },
-    /// A line for the log, in the words that operators know (`[TOTEM] entering GATHER state`).
+    /// A log line in the wording that operators know, such as `[TOTEM] entering GATHER state`.
     Log(String),
 }
 
-/// Why a message was not taken.
+/// Why a broadcast was not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BroadcastError {
-    /// Too many of this node's messages are not delivered yet.
+    /// Too many of this node's messages are undelivered.
     #[error("{PENDING_MAX} messages of this node are not delivered yet")]
     Full,
-    /// Longer than a message may be.
+    /// The message exceeds the maximum size.
     #[error("a message of {0} bytes is longer than {BROADCAST_BYTES_MAX}")]
     TooLong(usize),
     /// This node is not in the group.

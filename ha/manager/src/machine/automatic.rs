@@ -1,4 +1,5 @@
-//! Repairs that need no operator. Each sends the message of the command that an operator would type, which all releases understand.
+//! Repairs that need no operator. Each sends the same message as the command that an operator would type, which all releases
+//! understand.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,20 +12,20 @@ use crate::agreed::Absence;
 use crate::event::Level;
 use crate::wire::{Change, Key, Message};
 
-/// Automatic cleanups of one resource between two successful starts on this node.
+/// The maximum number of automatic cleanups of one resource between successful starts on this node.
 const RETRIES_MAX: u8 = 3;
 /// No command waits for this ticket.
 const NO_TICKET: u64 = 0;
 
 #[derive(Default)]
 pub(super) struct Automatic {
-    /// Automatic cleanups by resource.
+    /// The number of automatic cleanups of each resource.
     retries: BTreeMap<String, u8>,
     /// Detached nodes whose release has been sent.
     released: BTreeSet<NodeId>,
 }
 
-/// The services that a chain of mandatory orders puts after `service`.
+/// Returns the services that a chain of mandatory orders puts after `service`.
 fn dependents(rm: &Rm, service: usize) -> BTreeSet<usize> {
     let (mut found, mut pending) = (BTreeSet::new(), vec![service]);
     while let Some(first) = pending.pop() {
@@ -39,8 +40,8 @@ fn dependents(rm: &Rm, service: usize) -> BTreeSet<usize> {
 }
 
 impl Manager {
-    /// A start often fails because the replica below it has lost its data. Once that replica is promoted on this node again, the
-    /// failure says nothing about the next start.
+    /// Retries the failed starts that depend on a newly promoted resource. A start often fails because the replica below it has
+    /// lost its data. Once that replica is promoted on this node again, the failure says nothing about the next start.
     pub(super) fn retry_dependents(&mut self, key: &Key, succeeded: Operation) {
         if succeeded == Operation::Start {
             self.automatic.retries.remove(&key.resource);
@@ -77,7 +78,7 @@ impl Manager {
         }
     }
 
-    /// A detached node that fencing has switched off runs nothing, so its services can be taken over.
+    /// Releases the detached nodes that fencing has powered off. They run nothing, so their services can be taken over.
     pub(super) fn release_powered_off(&mut self) {
         let Seat::In(agreed) = &self.seat else { return };
         let detached =

@@ -1,4 +1,4 @@
-//! What admins and agents ask of a manager.
+//! Requests to the manager from administrators and agents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,11 +18,12 @@ use crate::view::{Outlook, Sign, View};
 use crate::wire::Message;
 use crate::wishes::{Judge, with};
 
-/// Wishes that are waited for at once.
+/// The maximum number of requests that callers can wait for concurrently.
 const WISHES_MAX: usize = 256;
 
 impl Manager {
-    /// For questions alone, on a node without services: as if all members of the cluster were in the group, and ran nothing.
+    /// Creates a manager that only answers queries, for a node without services. It treats all cluster members as group members
+    /// that run nothing.
     pub fn idle(now: Now, setup: Setup, signs: &BTreeMap<NodeId, Sign>, is_quorate: bool) -> Manager {
         let mut manager = Manager::new(now, setup);
         let all = signs.iter().filter(|(_, sign)| **sign == Sign::Member).map(|(node, _)| *node).collect();
@@ -38,12 +39,12 @@ impl Manager {
         manager
     }
 
-    /// The `config_version` that it goes by.
+    /// Returns the `config_version` in use.
     pub fn config_version(&self) -> u64 {
         self.catalog.version
     }
 
-    /// The services of which something runs on this node.
+    /// Returns the services that have any resource running on this node.
     pub fn own_services(&self) -> Vec<String> {
         let all: BTreeSet<_> = self.worker.entries().map(|(_, entry)| &entry.job.service).collect();
         all.into_iter().cloned().collect()
@@ -69,7 +70,7 @@ impl Manager {
         }
     }
 
-    /// Whether it, or another member, has just come: a moment later, questions have better answers.
+    /// Whether this node or another member has just joined, so that queries will have better answers shortly.
     pub fn is_arriving(&self) -> bool {
         match &self.seat {
             Seat::Out | Seat::New(_) => self.way == Way::Stays,
@@ -87,7 +88,7 @@ impl Manager {
             && !travellers(agreed, &self.catalog).any(is_meant)
     }
 
-    /// All but `configured_unix`.
+    /// Returns the status, with every field set except `configured_unix`.
     pub fn status(&self, now: Now) -> Status {
         let (at, catalog) = (self.moment(now), &self.catalog);
         let known = self.agreed();
@@ -122,7 +123,7 @@ impl Manager {
         status
     }
 
-    /// What a node knows without the group.
+    /// Returns the state that this node knows without the group.
     fn alone(&self) -> Agreed {
         let mut agreed = Agreed::default();
         agreed.kept = self.kept.clone();
@@ -134,7 +135,8 @@ impl Manager {
         agreed
     }
 
-    /// Tells the group. Who waits for its end says [`Manager::forget`] afterwards.
+    /// Submits an administrative request to the group. The caller must call [`Manager::forget`] when it stops waiting for the
+    /// result.
     pub fn wish(&mut self, now: Now, wish: &Wish) -> Result<Ticket, Refused> {
         let agreed = self.agreed()?;
         let pending = |words: &str| Err(Refused { refusal: Refusal::Pending, words: words.to_owned() });
@@ -142,7 +144,7 @@ impl Manager {
             return pending("too many commands wait for their end");
         }
         if agreed.members.iter().any(|member| !member.has_reported) {
-            // Its word on what admins have wished may be the latest.
+            // That node may have the latest version of the persisted administrative settings.
             return pending("a node has not said yet what runs on it");
         }
         let (change, service) =
@@ -155,7 +157,7 @@ impl Manager {
         Ok(Ticket(self.last_wish))
     }
 
-    /// Whether all that follows from a wish is done, or waits for what may never come: a fence.
+    /// Whether all actions that result from a request have finished, or are waiting for a fence, which may never happen.
     pub fn is_granted(&self, now: Now, ticket: Ticket) -> Result<bool, Refused> {
         if self.inactive.is_some_and(|until| now.mono < until) {
             return Ok(false);
@@ -184,12 +186,12 @@ impl Manager {
         Ok(is_stuck || self.is_settled_by(agreed, &outlook, family))
     }
 
-    /// Nobody waits for it any more.
+    /// Stops tracking a request that no caller waits for any more.
     pub fn forget(&mut self, ticket: Ticket) {
         self.wishes.remove(&ticket);
     }
 
-    /// Why a service is where it is.
+    /// Explains a service's placement.
     pub fn explain(&self, now: Now, about: &About) -> Result<Explained, Refused> {
         let service = self.catalog.service_named(&about.service)?;
         let agreed = self.agreed()?;
@@ -216,7 +218,8 @@ impl Manager {
         Ok(Explained { explanation, deaths, budget })
     }
 
-    /// How long the steps of a service's family took the last time, by their slowest instance; none where there are none.
+    /// Estimates the duration of the steps for a service's constraint group from the slowest instance's last run. Returns `None`
+    /// if there are no steps.
     fn took_ms(&self, agreed: &Agreed, plan: &Plan, service: usize) -> Option<u64> {
         let of = |step: usize| match &plan.steps[step].action {
             Action::Agent(_, one)
@@ -233,7 +236,7 @@ impl Manager {
             .reduce(u64::saturating_add)
     }
 
-    /// The steps that would follow from another configuration and a wish, wave by wave.
+    /// Returns the steps that another configuration and a request would cause, in waves of concurrent steps.
     pub fn preview(
         &self,
         now: Now,
@@ -242,7 +245,7 @@ impl Manager {
     ) -> Result<Vec<Vec<String>>, Refused> {
         let (mut agreed, catalog, at) =
             (self.agreed()?.clone(), catalog.unwrap_or(&self.catalog), self.moment(now));
-        // As if probes had found nothing new.
+        // Assume that probes find nothing new.
         agreed.members.iter_mut().for_each(|member| member.probed = Some(catalog.version));
         if let Some(wish) = wish {
             agreed =
@@ -255,7 +258,7 @@ impl Manager {
         Ok(plan.waves().into_iter().map(texts).collect())
     }
 
-    /// Sets the promotion score of this node's instance, where one is given; what it is then.
+    /// Sets the promotion score of this node's instance, if `score` is given, and returns the current score.
     pub fn score(&mut self, resource: &str, score: Option<Score>) -> Result<Option<Score>, Refused> {
         let own = self
             .worker

@@ -1,4 +1,4 @@
-//! The log's lines about services as a whole.
+//! Log messages about whole services.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::wire::Key;
 
 #[derive(Default)]
 pub(super) struct Telling {
-    /// Services of which it was said that they stop.
+    /// The services that have been logged as stopping.
     stopping: BTreeSet<String>,
     pub is_retreating: bool,
 }
@@ -34,7 +34,7 @@ impl Manager {
         self.mistake().into_iter().for_each(|line| self.line(Level::Error, line));
     }
 
-    /// The service of rgmanager's that `key` is part of, and whether it is its root.
+    /// Returns the rgmanager service that `key` belongs to, and whether `key` is its root.
     fn tree(&self, key: &Key) -> Option<(&Service, bool)> {
         let resource = self.catalog.resource(&key.resource)?;
         let service = self.catalog.rm.service_of(resource);

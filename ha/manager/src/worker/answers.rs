@@ -1,4 +1,4 @@
-//! What the answers of agents mean.
+//! Interprets the results of agents.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use crate::stored::Entry;
 use crate::view::after;
 use crate::wire::{Key, Message, Trouble};
 
-/// No answer is not yet a failure: monitors have to be late so often in a row,
+/// The number of consecutive monitor timeouts that is needed for a failure.
 const LATE_MAX: u32 = 3;
-/// and for so long;
+/// How long those timeouts must also have lasted.
 const SILENCE: Duration = Duration::from_secs(60);
-/// on a machine that is short of processors, memory or its disks, for so long.
+/// Replaces `SILENCE` on a host under CPU, memory or I/O pressure.
 const SILENCE_UNDER_STRAIN: Duration = Duration::from_secs(300);
 
-/// The agent did not get as far as to look, or to begin.
+/// Whether the agent failed before it could inspect or change the resource.
 fn is_refusal(code: Code) -> bool {
     matches!(
         code,
@@ -32,7 +32,7 @@ fn is_refusal(code: Code) -> bool {
     )
 }
 
-/// The role in which a monitor has found it well.
+/// Returns the role in which a monitor found the instance healthy.
 fn role_of(code: Code) -> Option<Role> {
     match code {
         Code::Ok | Code::Degraded => Some(Role::Started),
@@ -52,7 +52,7 @@ fn trouble(run: &Running, outcome: &Outcome, now: Mono) -> Trouble {
 }
 
 impl Worker {
-    /// An agent has ended.
+    /// Handles an agent's result.
     pub fn answered(
         &mut self,
         ticket: Ticket,
@@ -91,7 +91,7 @@ impl Worker {
     ) {
         let (what, digest) = (trouble(run, outcome, around.now), run.job.digest);
         let (Some(order), Some(slot)) = (run.order, self.slots.get_mut(key)) else { return };
-        // A mistake in a parameter is no reason to fence one node after the other.
+        // A mistake in a parameter is no reason to fence one node after another.
         let never_ran =
             slot.trouble.as_ref().is_some_and(|t| t.operation == Operation::Start && is_refusal(t.code));
         let is_success = match (order.operation, outcome.code) {
@@ -111,7 +111,7 @@ impl Worker {
             (Operation::Stop, _) => {
                 (slot.entry, slot.trouble) = (None, None);
                 if around.catalog.digest(&key.resource).is_some_and(|new| new != digest) {
-                    // Nobody has looked for it here with its new parameters, and it must not start elsewhere before.
+                    // The resource has not been probed here with its new parameters, and must not start elsewhere until it has.
                     slot.known = None;
                     out.say(Message::Probing);
                 }
@@ -129,7 +129,7 @@ impl Worker {
         });
     }
 
-    /// Whether a look that was late is tried again.
+    /// Whether a probe or monitor that timed out is retried instead of counting as a failure.
     fn is_patient(
         &mut self,
         key: &Key,
@@ -145,7 +145,7 @@ impl Worker {
             return false;
         }
         let silence = if is_strained { SILENCE_UNDER_STRAIN } else { SILENCE };
-        // All services wait for a probe.
+        // Retry a probe only once, because all services wait for it.
         let is_over = if run.interval_ms == 0 {
             count > 0
         } else {
