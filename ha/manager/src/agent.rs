@@ -33,7 +33,7 @@ pub struct Outcome {
     pub code: Code,
     /// The agent's one-line explanation (`ocf-exit-reason`), which may be empty.
     pub reason: String,
-    /// How fit the instance is to be promoted, where an agent of the daemon says so; [`Score::NEVER`]: not at all.
+    /// The instance's promotion score, if a built-in agent reports one. [`Score::NEVER`]: the instance must not be promoted.
     pub promotion: Option<Score>,
 }
 

@@ -1,4 +1,4 @@
-//! How views change: who belongs together, the round that agrees on it, and the step into the new view.
+//! View changes: choosing the next members, the round that agrees on them, and the installation of the new view.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,30 +11,30 @@ use crate::parts::{Set, split};
 use crate::wire::{Attempt, Body, Install, Life, Promise, Row, Wire};
 use crate::{Case, Cx, Member, Membership, Output, Standing, View};
 
-/// Accepted views that nobody is known to have installed; the oldest is forgotten beyond.
+/// The maximum number of accepted views that no node is known to have installed. The oldest is dropped first.
 pub(crate) const ATTEMPTS_MAX: usize = 64;
 
-/// Nobody promised so much: one that is stored was damaged.
+/// No node ever promises an epoch this high, so a stored one indicates corruption.
 pub(crate) const EPOCH_MAX: u64 = 1 << 62;
-/// So many views are not missed: who names a later epoch is damaged, and would use the epochs up.
+/// No node misses this many views. A peer that names a later epoch is corrupt, and would exhaust the epochs.
 const MISSED_MAX: u64 = 1 << 32;
 
-/// Where a change of views is.
+/// The phase of a view change.
 #[derive(Debug)]
 pub(crate) enum Phase {
-    /// There is none.
+    /// No view change is in progress.
     Operational,
-    /// Somebody came or was lost: it is waited for the change to be complete.
+    /// A node has joined or was lost, and this node waits for connectivity to settle.
     Gather { since: Mono, members: Vec<Life> },
-    /// This node asks.
+    /// This node is the proposer.
     Proposing(Box<Round>),
-    /// Another one asks, and this one promised.
+    /// Another node is the proposer, and this node has promised.
     Promised { ballot: ViewId, until: Mono },
-    /// The view is stored here; it is there when everybody has it.
+    /// This node has accepted the view, which is installed once all members have stored it.
     Accepted { install: Box<Install>, until: Mono },
 }
 
-/// A round as its proposer sees it.
+/// The proposer's state for one round.
 #[derive(Debug)]
 pub(crate) struct Round {
     ballot: ViewId,
@@ -42,11 +42,11 @@ pub(crate) struct Round {
     promises: BTreeMap<NodeId, Promise>,
     install: Option<Install>,
     accepted: BTreeSet<NodeId>,
-    /// Then it is looked who has not answered.
+    /// When to check which members have not replied.
     until: Mono,
-    /// Until when those are waited for that are there.
+    /// The deadline for members that are still connected.
     limit: Mono,
-    /// The log says whom it waits for.
+    /// Whether the wait for slow members has been logged.
     told: bool,
 }
 
@@ -61,18 +61,18 @@ impl Round {
 }
 
 impl Membership {
-    /// When [`Membership::tick`] is wanted at the latest.
+    /// Returns the latest time at which [`Membership::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
         let deaf = self.deaf.values().copied().min().unwrap_or(Mono::NEVER);
         let own = self.rows.get(&self.config.me);
         let waits = own.is_some_and(|r| r.waits);
-        // In a round it is looked at after that; and who leaves looks no more.
+        // During a round, this timer is checked afterwards. A node that is leaving no longer checks it.
         let stays = !own.is_some_and(|r| r.leaves) && !self.stuck;
         let looks = waits && stays && matches!(self.phase, Phase::Operational | Phase::Gather { .. });
         let met = self.meets.filter(|_| looks).map_or(Mono::NEVER, |since| since + self.config.join);
         deaf.min(met).min(self.stored_by()).min(match &self.phase {
             Phase::Operational => Mono::NEVER,
-            // Who leaves proposes nothing any more, and who waits nothing yet.
+            // A leaving node no longer proposes, and a waiting node does not propose yet.
             Phase::Gather { .. } if waits || !stays => Mono::NEVER,
             Phase::Gather { since, members } => *since + self.patience(members),
             Phase::Proposing(round) => round.until,
@@ -80,7 +80,7 @@ impl Membership {
         })
     }
 
-    /// Time has passed.
+    /// Handles expired timers.
     pub fn tick(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now;
         let deaf = self.deaf.len();
@@ -107,7 +107,7 @@ impl Membership {
         self.consider(cx);
     }
 
-    /// When what this node has to store for the present round has taken too long.
+    /// Returns the deadline for this node's write to stable storage in the current round.
     fn stored_by(&self) -> Mono {
         let now = match &self.phase {
             Phase::Operational | Phase::Gather { .. } => return Mono::NEVER,
@@ -119,7 +119,7 @@ impl Membership {
         write.map_or(Mono::NEVER, |&(_, _, since)| since + self.config.storing)
     }
 
-    /// Nothing can be agreed on with this node: it tells the others, so that they go on without it.
+    /// Tells the other nodes to continue without this one, because its stable storage hangs and it cannot agree to anything.
     fn get_stuck(&mut self, cx: &Cx<'_>) {
         let ms = self.config.storing.as_millis();
         self.log(&format!(
@@ -130,12 +130,12 @@ impl Membership {
         self.give_up(cx);
     }
 
-    /// Who is there and has not answered has a slow disk: the round goes on, for a while. Then, whom the next one is to do
-    /// without.
+    /// Extends the round for a while, because a connected member that has not replied has a slow disk. Once the time is up,
+    /// returns the nodes to exclude from the next round.
     fn wait_for_disks(&mut self, now: Mono) -> Option<Vec<NodeId>> {
         let Phase::Proposing(round) = &mut self.phase else { return None };
         let silent = round.silent();
-        // A proposer that slept does not know what the others have done since.
+        // A proposer that was paused does not know what the others have done in the meantime.
         let slept = now >= round.until + self.config.consensus / 2;
         if slept || now >= round.limit {
             return Some(silent);
@@ -148,7 +148,7 @@ impl Membership {
         None
     }
 
-    /// The round waits for somebody who does not reach this node any more.
+    /// Whether the round is waiting for a node that no longer reaches this one.
     pub(crate) fn is_stranded(&self) -> bool {
         let own = (self.config.me, self.config.incarnation);
         let lost =
@@ -161,7 +161,7 @@ impl Membership {
         }
     }
 
-    /// Whether the present round cannot end without `peer`, as far as this node sees.
+    /// Whether the current round cannot finish without `peer`, as far as this node knows.
     pub(crate) fn needs(&self, peer: NodeId) -> bool {
         match &self.phase {
             Phase::Proposing(round) => round.members.iter().any(|m| m.0 == peer),
@@ -171,8 +171,8 @@ impl Membership {
         }
     }
 
-    /// Whoever waits for this node in the present round hears that it has left it, and who is bound to a round of this node that
-    /// it is over.
+    /// Notifies the proposer that this node has left the current round. If this node is the proposer, notifies the members that
+    /// the round is cancelled.
     fn leave_round(&mut self) {
         let (ballot, others) = match &self.phase {
             Phase::Operational | Phase::Gather { .. } => return,
@@ -190,7 +190,8 @@ impl Membership {
             .for_each(|to| self.send(to, &refuse));
     }
 
-    /// Its view may be installed at any moment: another one that begins before that would not be the later one.
+    /// Whether this node must refuse a proposal from `to`. The view that it has accepted may be installed at any moment, and a
+    /// round that began before then would not be ordered after it.
     fn is_bound(&self, to: NodeId) -> bool {
         match &self.phase {
             Phase::Proposing(round) => round.install.is_some(),
@@ -199,7 +200,7 @@ impl Membership {
         }
     }
 
-    /// The round came to nothing: what it froze stays frozen until another one succeeds.
+    /// Abandons the current round. Whatever the round froze stays frozen until another round succeeds.
     pub(crate) fn give_up(&mut self, cx: &Cx<'_>) {
         self.leave_round();
         self.failures = self.failures.saturating_add(1);
@@ -207,7 +208,7 @@ impl Membership {
         self.phase = Phase::Gather { since: cx.now, members: Vec::new() };
     }
 
-    /// [`Output::Persist`] is done.
+    /// Reports that an [`Output::Persist`] has completed.
     pub fn persisted(&mut self, cx: &mut Cx<'_>, number: u64) {
         while let Some(&(first, ballot, _)) = self.persists.front() {
             if first > number {
@@ -224,7 +225,7 @@ impl Membership {
         self.consider(cx);
     }
 
-    /// Says what is true now that it is on stable storage.
+    /// Sends the promise or acceptance for `ballot`, now that it is on stable storage.
     fn go_on(&mut self, cx: &mut Cx<'_>, ballot: ViewId) {
         let me = self.config.me;
         match &mut self.phase {
@@ -258,7 +259,7 @@ impl Membership {
         }
     }
 
-    /// Changes this node's row and tells everybody.
+    /// Changes this node's row and sends it to all peers.
     pub(crate) fn change_row(&mut self, change: impl FnOnce(&mut Row)) {
         let Some(row) = self.rows.get_mut(&self.config.me) else { return };
         let before = row.clone();
@@ -272,7 +273,7 @@ impl Membership {
         }
     }
 
-    /// Tells everybody whom this node reaches.
+    /// Publishes the set of peers that this node reaches.
     pub(crate) fn say_row(&mut self) {
         let reached = |(node, _): &Life| !self.stuck && !self.deaf.contains_key(node);
         let reaches = self.links.iter().map(|(&n, &i)| (n, i)).filter(reached).collect();
@@ -281,8 +282,8 @@ impl Membership {
         self.change_row(|row| (row.reaches, row.holds, row.settled) = (reaches, holds, settled));
     }
 
-    /// Takes newer rows, and passes them on to those who do not have them from the node itself: who is in a row is told by its
-    /// node, and if that fails, the next row is without it.
+    /// Merges newer rows, and forwards them to the peers that do not get them from the row's node. A node sends its row to every
+    /// peer that the row lists. If that fails, its next row omits the peer.
     pub(crate) fn take_rows(&mut self, from: NodeId, rows: Vec<Row>) {
         let mut news = Vec::new();
         for row in rows.into_iter().take(NODES_MAX) {
@@ -307,8 +308,9 @@ impl Membership {
         }
     }
 
-    /// Links to the members of a view come up one after the other. Who comes waits until it reaches all of them, and is not
-    /// counted in before: with many votes it would else push out a member that it only does not reach yet. True while it waits.
+    /// Makes a joining node wait until it reaches all members of the existing view, because links come up one at a time. The node
+    /// is not counted until then. Otherwise a node with many votes could displace a member that it merely does not reach yet.
+    /// Returns true while the node waits.
     fn look_around(&mut self, now: Mono) -> bool {
         let me = self.config.me;
         let linked = |r: &&Row| self.links.get(&r.node) == Some(&r.incarnation);
@@ -328,7 +330,7 @@ impl Membership {
         waits
     }
 
-    /// The part that this node belongs to, by what everybody says that it reaches.
+    /// Computes this node's partition from the connectivity that all nodes report.
     fn find_part(&self) -> Vec<Life> {
         let me = self.config.me;
         let rows: Vec<&Row> = self.rows.values().filter(|r| !(r.leaves || r.waits) || r.node == me).collect();
@@ -343,22 +345,23 @@ impl Membership {
         (0..rows.len()).filter(|n| part & 1 << n != 0).map(|n| (rows[n].node, rows[n].incarnation)).collect()
     }
 
-    /// Whether the present view is not what it should be.
+    /// Whether the current view needs to be replaced.
     fn is_outdated(&self, part: &[Life]) -> bool {
         let Some(view) = self.view.as_ref().filter(|_| !self.broken) else { return true };
         let members = view.members.iter().map(|m| (m.id, m.incarnation));
         let wished = |m: &Member| {
             let row = self.rows.get(&m.id);
             let judged = self.wishes.get(&m.id).copied().unwrap_or(0);
-            // One that had to give up its state has done so.
+            // A stale member has discarded its state.
             let clean = m.standing == Standing::Stale && row.is_some_and(|r| r.holds.is_none());
             clean || row.is_some_and(|r| r.wish > judged)
         };
         !members.eq(part.iter().copied()) || view.members.iter().any(wished)
     }
 
-    /// Who went on alone after it outlived the others may meet one of them that saw later views in its earlier lives: by these, this
-    /// node's state would be old. Its next view is later than `seen`, and only then they come together.
+    /// Schedules a view of this node alone with an epoch above `seen`, before it merges with other nodes. A node that continued
+    /// alone after the others were fenced may meet one whose earlier incarnations saw later views. Those views would make this
+    /// node's state look stale.
     fn renew(&mut self, cx: &Cx<'_>, seen: Epoch) {
         if !matches!(self.phase, Phase::Operational | Phase::Gather { .. }) {
             self.give_up(cx);
@@ -369,7 +372,8 @@ impl Membership {
         self.renews = true;
     }
 
-    /// Somebody here saw a view that is later than the one of this node, which outlived it.
+    /// Whether this node continued alone after the others were fenced, and a participant has seen a view at least as late as this
+    /// node's.
     fn is_surpassed(&self, promises: &BTreeMap<NodeId, Promise>) -> bool {
         let Some(own) = self.primary.as_ref().map(|p| p.view).filter(|_| self.unsure) else { return false };
         let others = promises.iter().filter(|(id, _)| **id != self.config.me);
@@ -377,7 +381,8 @@ impl Membership {
         seen.any(|attempt| attempt.view >= own)
     }
 
-    /// Proposes a view of those who are here, at once: the judge of this node knows something that the others' do not.
+    /// Immediately proposes a view of the reachable nodes, because this node's judge knows something that the others' judges do
+    /// not.
     pub fn insist(&mut self, cx: &mut Cx<'_>) {
         let free = matches!(self.phase, Phase::Operational | Phase::Gather { .. });
         if free && !self.stuck && !self.renews {
@@ -386,17 +391,17 @@ impl Membership {
         }
     }
 
-    /// How long this node waits before it proposes a view of `members`: the lowest one first, the others where that one
-    /// does not.
+    /// Returns how long this node waits before it proposes a view of `members`. The lowest node goes first, and the others
+    /// propose only if it does not.
     fn patience(&self, members: &[Life]) -> Duration {
         let rank = members.iter().position(|m| m.0 == self.config.me).unwrap_or(0) as u32;
         let again = self.config.settle * self.failures.min(16);
-        // One that is here, and not counted in, may only not have noticed yet who is lost. Who lost the others, and has them again,
-        // finds one after the other.
+        // A connected member that is left out may simply not have noticed yet which node is lost. A node that lost all its links
+        // regains them one at a time.
         let view = self.view.as_ref();
         let out = |m: &&Member| !members.contains(&(m.id, m.incarnation));
         let stays = |m: &Member| self.rows.get(&m.id).is_some_and(|r| !r.leaves);
-        // Who lost one that the others still have may itself be the bad one.
+        // If this node has lost a member that the others still reach, this node may be the faulty one.
         let others_have = |m: &Member| {
             let others = members.iter().filter(|by| by.0 != self.config.me);
             let mut rows = others.filter_map(|by| self.rows.get(&by.0));
@@ -406,18 +411,19 @@ impl Membership {
         let near = |m: &Member| self.regained || linked(m) || others_have(m);
         let torn = view.is_some_and(|v| v.members.iter().filter(out).any(|m| stays(m) && near(m)));
         let spread = match (torn, self.is_most(members)) {
-            // A bad node has lost everybody after one of them; if it recovers before that, it has them again after another one.
-            // It is so in each round: the one before may have failed by the same node. A death ends it, once all have noticed.
+            // A faulty node loses all its links within one `spread`. If it recovers before that, it regains them within a second
+            // one. This applies to every round, because the same node may have made the previous round fail. If the node is dead,
+            // the wait ends once all have noticed.
             (true, true) => self.config.spread * 2,
-            // Alone they hardly go on. Whoever is bad may tell one node that it does not hear it, and then say nothing more: the
-            // others find out by its silence.
+            // A minority can hardly continue on its own. The faulty node may tell one peer that it cannot hear it and then fall
+            // silent, so the others find out only by a timeout.
             (true, false) => self.config.spread + self.config.silence,
             _ => Duration::ZERO,
         };
         self.config.settle + again + spread + self.config.consensus * rank
     }
 
-    /// More than half of the present view is in `members`, by votes.
+    /// Whether `members` holds more than half of the current view's votes.
     fn is_most(&self, members: &[Life]) -> bool {
         let weight = |m: &Member| u64::from(self.rows.get(&m.id).map_or(0, |r| r.weight)) * 64 + 1;
         let all = || self.view.iter().flat_map(|v| &v.members);
@@ -425,7 +431,7 @@ impl Membership {
         here.map(weight).sum::<u64>() * 2 > all().map(weight).sum::<u64>()
     }
 
-    /// Begins, goes on with or ends the search for another view, as things are now.
+    /// Starts, continues or ends the search for a new view, depending on the current state.
     pub(crate) fn consider(&mut self, cx: &mut Cx<'_>) {
         let leaves = self.rows.get(&self.config.me).is_some_and(|r| r.leaves);
         if leaves || self.stuck || !matches!(self.phase, Phase::Operational | Phase::Gather { .. }) {
@@ -452,7 +458,7 @@ impl Membership {
             Phase::Gather { since, members } if *members == part => *since,
             _ => cx.now,
         };
-        // Where nobody has had a view yet, all of them have just started.
+        // If no node has had a view yet, all of them have just started.
         let settled = part.iter().any(|m| self.rows.get(&m.0).is_some_and(|r| r.settled));
         let complete = part.len() >= self.config.nodes;
         let begin = if settled || complete { Mono::ZERO } else { self.started + self.config.join };
@@ -506,12 +512,12 @@ impl Membership {
         self.persist(cx, ballot);
     }
 
-    /// Who is stuck says so before.
+    /// Returns how long a proposer waits for members. A member whose storage is stuck reports that sooner.
     fn patience_with_members(&self) -> Duration {
         self.config.storing + self.config.consensus
     }
 
-    /// It may wait for the disk of another member.
+    /// Returns how long a member waits for the proposer, which may be waiting for another member's disk.
     fn patience_with_proposer(&self) -> Duration {
         self.patience_with_members() + self.config.consensus
     }
@@ -520,7 +526,7 @@ impl Membership {
         epoch.0 <= self.promised.epoch.0.saturating_add(MISSED_MAX)
     }
 
-    /// Somebody takes no part in the round of `ballot`, or it was called off by who asked.
+    /// Handles a refusal: a node does not take part in the round of `ballot`, or its proposer has cancelled it.
     pub(crate) fn refused(&mut self, cx: &Cx<'_>, from: NodeId, ballot: ViewId, promised: Epoch) {
         let present = match &self.phase {
             Phase::Operational | Phase::Gather { .. } => None,
@@ -533,7 +539,7 @@ impl Membership {
         }
         if present == Some(ballot) {
             self.give_up(cx);
-            // What it promised may be a view that it was in.
+            // The epoch that the refusing node promised may be that of a view that it was in.
             self.renews |= self.unsure;
         }
     }
@@ -566,7 +572,7 @@ impl Membership {
         self.accept(cx, &install);
     }
 
-    /// The view that follows from all promises.
+    /// Builds the view that results from all promises.
     fn compose(
         &self,
         cx: &mut Cx<'_>,
@@ -597,7 +603,7 @@ impl Membership {
             m.standing == Standing::Continuing && promises.get(&m.id).is_some_and(|p| p.informed)
         };
         let mut active = view.members.iter().filter(|m| m.standing != Standing::Stale);
-        // Who does not know them yet may hear of them as the old view ends, as all do who continue.
+        // A continuing member that does not know the groups yet may learn them as the old view ends, like all continuing members.
         let continuing = active.clone().find(|m| m.standing == Standing::Continuing);
         let teacher = active.clone().find(knows).or(continuing).map(|m| m.id);
         let teacher = teacher.filter(|_| !active.all(|m| knows(&m)));
@@ -643,7 +649,7 @@ impl Membership {
             return;
         }
         if round.until <= cx.now {
-            // It slept, and the others may have gone on without it: the view would begin after a later one.
+            // This node was paused, and the others may have continued without it. The view would then begin after a later one.
             self.give_up(cx);
             return;
         }
@@ -654,7 +660,7 @@ impl Membership {
         }
     }
 
-    /// Everybody accepted the view of `ballot`.
+    /// Installs the view of `ballot`, which all members have accepted.
     pub(crate) fn committed(&mut self, cx: &mut Cx<'_>, ballot: ViewId) {
         if matches!(&self.phase, Phase::Accepted { install, .. } if install.view.id == ballot)
             && let Phase::Accepted { install, .. } = std::mem::replace(&mut self.phase, Phase::Operational)
@@ -683,7 +689,7 @@ impl Membership {
         }
         self.outputs.push_back(Output::View { view: view.clone(), place: self.place() });
         let flows = view.quorate && own != Some(Standing::Stale);
-        // Who accepted it is there after all.
+        // A node that accepted the view is reachable after all.
         self.deaf.retain(|&node, _| view.member(node).is_none());
         self.view = Some(view);
         if flows {
@@ -695,14 +701,14 @@ impl Membership {
         let own = (self.config.me, self.config.incarnation);
         let lives = self.view.iter().flat_map(|v| &v.members).map(|m| (m.id, m.incarnation));
         if lives.filter(|life| *life != own).any(|(id, life)| self.links.get(&id) != Some(&life)) {
-            // It was lost while the view was agreed on.
+            // A member was lost while the view was being agreed on.
             self.broken = true;
             self.interrupt();
         }
         self.heed();
     }
 
-    /// Goes on from the end of the old quorate view to the new one.
+    /// Ends the old quorate view's log and starts the new view's.
     fn step(&mut self, view: &View, cut: u64, continues: bool) {
         if continues && let Some(primary) = &mut self.primary {
             // The cut is never beyond the log of a member that continues.
@@ -722,13 +728,13 @@ impl Membership {
         self.past.clear();
     }
 
-    /// Who is in a group and not in the view any more, or came back without knowing of it.
+    /// Returns the group members that are no longer in the view, or that have rejoined without state.
     fn absent(&self, view: &View) -> BTreeSet<NodeId> {
         let continues = |id: &NodeId| view.member(*id).is_some_and(|m| m.standing == Standing::Continuing);
         self.groups.values().flatten().copied().filter(|id| !continues(id)).collect()
     }
 
-    /// Sends what waits for a quorate view, after the groups where somebody does not know them.
+    /// Sends the entries that were waiting for a quorate view. If any member does not know the groups, those are sent first.
     fn resume(&mut self, teacher: Option<NodeId>) {
         let me = self.config.me;
         if let Some(primary) = self.primary.as_mut().filter(|p| teacher.is_some() && p.sequencer == me) {
@@ -737,7 +743,7 @@ impl Membership {
         if teacher == Some(me) {
             self.submit(0, Body::Groups(self.groups.clone()));
         }
-        // Where nobody is there who could tell them, there are none.
+        // Without a teacher, there are no groups to learn.
         self.informed |= teacher.is_none();
         for (local, body) in self.pending.clone() {
             self.submit(local, body);

@@ -1,4 +1,4 @@
-//! What follows from the promises of all participants: who continues, and where the log is cut.
+//! Derives from all participants' promises which nodes continue and where the log is cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,26 +7,27 @@ use base::{NodeId, ViewId};
 use crate::Standing;
 use crate::wire::{Attempt, Life, Promise};
 
-/// See the module.
+/// Each participant's standing in the next view, and the position at which the log is cut.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Decision {
     pub standing: BTreeMap<NodeId, Standing>,
     pub cut: u64,
-    /// The members of the quorate view that is built on, and who was lost with it unheard.
+    /// The members of the base view, and the nodes whose loss in that view was never announced.
     pub before: Vec<Life>,
 }
 
-/// The view that is built on.
+/// The base view: the quorate view that the next one builds on.
 struct Ground {
     view: ViewId,
-    /// Its members, and who was lost with it where nobody here was told.
+    /// The view's members and, if no participant was told about them, the nodes that were lost with it.
     members: Vec<Life>,
-    /// Given where nobody here installed it.
+    /// The view's log cut, if no participant has installed the view.
     cut: Option<u64>,
 }
 
-/// `told` is the latest quorate view that anybody ever said it holds. Where no participant has accepted it, others went on
-/// without all of them: who holds state gives it up.
+/// Decides the standings and the log cut. `told` is the latest quorate view that any node has ever claimed to hold. If no
+/// participant has accepted that view, other nodes continued without all of them, and every participant that holds state must
+/// discard it.
 pub(crate) fn decide(
     participants: &[Life],
     promises: &BTreeMap<NodeId, Promise>,
@@ -42,7 +43,7 @@ pub(crate) fn decide(
     for &(id, _) in participants {
         let Some(promise) = promises.get(&id) else { continue };
         let installed = promise.held.as_ref().filter(|h| h.view == ground.view).map(|h| h.have);
-        // Who accepted the view and did not install it has nothing of its log.
+        // A node that accepted the view but did not install it has none of its log.
         let accepted = promise.attempts.iter().find(|a| a.view == ground.view).map(|a| a.cut);
         let stands = match (&promise.held, installed.or(accepted)) {
             (None, _) => Standing::Fresh,
@@ -55,18 +56,18 @@ pub(crate) fn decide(
         standing.insert(id, stands);
     }
     let cut = ground.cut.unwrap_or(shortest);
-    // Where nobody has state, those who are missing are no loss from this side.
+    // If no participant has state, the missing nodes do not count as lost from this partition.
     let somebody = promises.values().any(|p| p.held.is_some());
     let before = if somebody { ground.members } else { Vec::new() };
     Decision { standing, cut, before }
 }
 
-/// Views that a participant accepted, in whichever life.
+/// Returns the views that a participant has accepted in any incarnation.
 fn seen(promise: &Promise) -> impl Iterator<Item = &Attempt> {
     promise.past.iter().chain(&promise.attempts)
 }
 
-/// The latest quorate view that somebody has installed or may have.
+/// Returns the latest quorate view that some node has installed or may have installed.
 fn ground(participants: &[Life], promises: &BTreeMap<NodeId, Promise>) -> Option<Ground> {
     let installed = promises.values().filter_map(|p| p.held.as_ref()).max_by_key(|h| h.view);
     let latest = installed.map(|h| h.view).unwrap_or_default();
@@ -77,7 +78,7 @@ fn ground(participants: &[Life], promises: &BTreeMap<NodeId, Promise>) -> Option
     let here: BTreeSet<Life> = participants.iter().copied().collect();
     for (view, attempt) in attempts.into_iter().rev() {
         let accepted = |id: NodeId| promises.get(&id).is_some_and(|p| seen(p).any(|a| a.view == view));
-        // A member that is here and has not accepted it: nobody can have installed it.
+        // If a member of the view is present and has not accepted it, no node can have installed it.
         let void = attempt.members.iter().any(|m| here.contains(m) && !accepted(m.0));
         if !void {
             let members = attempt.members.iter().chain(&attempt.lost).copied().collect();

@@ -1,4 +1,4 @@
-//! For tests/fuzz: a member that has the key, and says whatever it likes.
+//! A fuzz target for tests/fuzz: a member that has the cluster key and sends arbitrary messages.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -9,12 +9,12 @@ use crate::wire::{Wire, decode_views, encode_views};
 use crate::{Case, Cx, Judge, Membership, MembershipConfig, Output, Standing, Stored, Verdict, View};
 
 const GROUP: &str = "fuzz";
-/// Who lies. It is not the sequencer.
+/// The faulty member, which is not the sequencer.
 const LIAR: NodeId = NodeId(3);
-/// Outputs that may follow from one thing that happens; more would never end.
+/// The maximum number of outputs from one input. More indicates an endless loop.
 const OUTPUTS_MAX: usize = 20_000;
 
-/// Two of three are enough.
+/// A judge that grants quorum to two of three nodes.
 struct Majority;
 
 impl Judge for Majority {
@@ -31,7 +31,7 @@ impl Judge for Majority {
     fn installed(&mut self, _: &View) {}
 }
 
-/// An honest node, and what it told its user.
+/// A correct node, and what it has delivered to its user.
 struct Honest {
     id: NodeId,
     machine: Membership,
@@ -43,9 +43,9 @@ struct Honest {
 struct World {
     now: Mono,
     honest: [Honest; 2],
-    /// The third node, until it begins to lie.
+    /// The third node, until it turns faulty.
     third: Option<Membership>,
-    /// On the way, in order.
+    /// The messages in flight, in order.
     wire: VecDeque<(NodeId, NodeId, Vec<u8>)>,
 }
 
@@ -67,7 +67,7 @@ fn config(me: NodeId) -> MembershipConfig {
 }
 
 impl World {
-    /// Three nodes in a quorate view.
+    /// Creates three nodes in a quorate view.
     fn new() -> World {
         let now = Mono::from_nanos(1_000_000_000);
         let start = |id| {
@@ -100,7 +100,7 @@ impl World {
         }
     }
 
-    /// Does what the nodes want until nobody wants anything; gives how much that was.
+    /// Executes the nodes' outputs until there are none left, and returns their number.
     fn settle(&mut self) -> usize {
         let mut count = 0;
         loop {
@@ -126,7 +126,7 @@ impl World {
 
     fn obey(&mut self, id: NodeId, output: Output) {
         match output {
-            // Nobody reads what is sent to the liar.
+            // Drop the messages to the faulty member.
             Output::Send { to, bytes } if to != LIAR || self.third.is_some() => {
                 self.wire.push_back((id, to, bytes.into()));
             }
@@ -153,13 +153,13 @@ impl World {
         assert!(view.id.epoch > honest.epoch, "{:?} after epoch {}", view, honest.epoch);
         assert!(view.members.len() <= NODES_MAX, "{view:?}");
         (honest.epoch, honest.views) = (view.id.epoch, honest.views + 1);
-        // What a node does that hears that it is stale.
+        // Like a real node, discard the state when it is stale.
         if view.member(id).is_none_or(|m| m.standing == Standing::Stale) {
             self.call(id, |m, cx| m.reset(cx));
         }
     }
 
-    /// Lets time pass, with each node called when it wants to be.
+    /// Advances time, calling the nodes at each of their deadlines.
     fn pass(&mut self, time: Duration) {
         let until = self.now + time;
         self.settle();
@@ -179,20 +179,20 @@ impl World {
         panic!("time does not pass");
     }
 
-    /// What everybody can see.
+    /// Returns the externally visible state of the correct nodes.
     fn sight(&self) -> Vec<(usize, usize, Option<View>)> {
         self.honest.iter().map(|h| (h.views, h.delivered.len(), h.machine.view().cloned())).collect()
     }
 
     fn broadcast(&mut self, id: NodeId, bytes: &[u8]) {
         self.call(id, |m, cx| {
-            // A node that cannot now does not.
+            // A node that cannot broadcast now skips it.
             let _ = m.broadcast(cx, GROUP, bytes.to_vec());
         });
         self.settle();
     }
 
-    /// Without the liar, the two others go on together.
+    /// Checks that the two correct nodes continue together without the faulty one.
     fn heal(&mut self) {
         for id in [1, 2].map(NodeId) {
             self.call(id, |m, cx| m.peer_down(cx, LIAR));
@@ -208,21 +208,21 @@ impl World {
     }
 }
 
-/// Whether an honest member might say this, so that the others follow it to another view or know other nodes.
+/// Whether a correct member could send this message, so that it may lead the others to a new view or introduce other nodes.
 fn leads(wire: &Wire) -> bool {
     matches!(wire, Wire::Rows(_) | Wire::Propose { .. } | Wire::Install(_))
 }
 
-/// Reads `input` as things that happen, each a byte that says what, and two with a length. Nothing may panic or grow without
-/// end. What is no message changes nothing at all; what does not lead to another view leaves the others' order as it is, and
-/// they go on without the liar.
+/// Interprets `input` as events, each with a type byte and a two-byte length. Nothing may panic or grow without bound. An invalid
+/// message must change nothing. A message that does not lead to a new view must leave the correct nodes' order intact, and they
+/// must be able to continue without the faulty member.
 ///
-/// | byte | what happens |
+/// | byte | event |
 /// |---|---|
-/// | 0, 1 | the liar says so many of the bytes that follow to node 1, or 2 |
-/// | 2 | so many milliseconds pass |
-/// | 3 | nodes 1 and 2 send a message to all |
-/// | 4 | the liar's links break, and come back |
+/// | 0, 1 | the faulty member sends the next `length` bytes to node 1 or node 2 |
+/// | 2 | `length` milliseconds pass |
+/// | 3 | nodes 1 and 2 each broadcast a message |
+/// | 4 | the faulty member's links go down and come back |
 pub fn fuzz(input: &[u8]) {
     let mut world = World::new();
     assert!(
@@ -273,7 +273,7 @@ mod tests {
     use crate::Member;
     use crate::wire::{Attempt, Body, Entry, Held, Install, Promise, Row};
 
-    /// Every kind of message, as the third member could say it in the first view and after it.
+    /// Returns one message of every kind, as the third member could send it during and after the first view.
     fn words() -> Vec<Wire> {
         let at = |epoch, proposer| ViewId { epoch: Epoch(epoch), proposer };
         let lives: Vec<_> = (1..=3).map(|id| (NodeId(id), Incarnation(1))).collect();

@@ -1,5 +1,5 @@
-//! Agreed views, and messages in one total order over all quorate views, for up to [`base::NODES_MAX`] nodes. Sans-IO: it
-//! stands on messages that arrive once and in order between two lives of two nodes, or not at all (ha/link).
+//! Agreed views, and messages in one total order across all quorate views, for up to [`base::NODES_MAX`] nodes. This crate is
+//! sans-IO. It relies on links (ha/link) on which messages between two node incarnations arrive once and in order, or not at all.
 //!
 //! ```text
 //!             a member is lost, somebody comes or leaves
@@ -8,20 +8,20 @@
 //!                                          answer in time
 //! ```
 //!
-//! *Who belongs together* follows from what everybody reaches: nodes tell each other which peers they have links with, and all
-//! compute the same parts, each a set in which everybody reaches everybody ([`parts`]). So a node that is deaf to one other
-//! does not take a third one with it.
+//! *Membership* follows from connectivity. Each node publishes the peers that it has links to, and all nodes compute the same
+//! partitions, each of which is fully connected ([`parts`]). A node that cannot hear one peer therefore does not cause a third
+//! node to be excluded.
 //!
-//! *Messages* are entries of one log that only quorate views extend. The lowest continuing member numbers them; an entry is
-//! delivered when every active member of the view has it. A change of views cuts the log at the shortest of its members'
-//! logs, which is never before anything that was delivered anywhere; what lies behind the cut is sent again by its sender.
+//! *Messages* are entries in one log, which only quorate views extend. The lowest continuing member, the sequencer, numbers them.
+//! An entry is delivered once every active member of the view has it. A view change cuts the log at the end of the shortest
+//! member's log, which is never before an entry that any node has delivered. Senders resubmit their entries beyond the cut.
 //!
 //! Invariants:
-//! * A node promises growing epochs only, and a promise is on stable storage before it is sent.
-//! * A view is installed by somebody only after all of its members accepted it. So a view that a participant of the next one
-//!   belongs to, and has not accepted, was installed by nobody; any other one may have been, and the next one builds on it.
-//! * Two nodes that continue from one quorate view to the next delivered the same entries in between.
-//! * A node that holds state while others went on without it is [`Standing::Stale`] until it gave that up.
+//! * A node promises only increasing epochs, and persists each promise before sending it.
+//! * A view is installed only after all its members have accepted it. If a member of a view takes part in the next round and has
+//!   not accepted that view, no node has installed it. Any other view may have been installed, so the next view builds on it.
+//! * Two nodes that continue from one quorate view to the next have delivered the same entries in between.
+//! * A node that holds state while others have continued without it is [`Standing::Stale`] until it discards that state.
 
 mod api;
 mod change;

@@ -1,4 +1,4 @@
-//! The log of quorate views, and this node's part in numbering and delivering it.
+//! The message log of quorate views, and this node's part in sequencing and delivering it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,25 +6,25 @@ use base::{NodeId, ViewId};
 
 use crate::wire::{Attempt, Entry, Held, Life};
 
-/// The quorate view that was installed last, and its log.
+/// The most recently installed quorate view, and its log.
 #[derive(Clone, Debug)]
 pub(crate) struct Primary {
     pub view: ViewId,
-    /// Its active members.
+    /// The view's active members.
     pub members: Vec<Life>,
     pub sequencer: NodeId,
-    /// Where its part of the log begins.
+    /// The log position at which this view begins.
     pub begin: u64,
     /// Entries after `delivered`.
     pub log: VecDeque<Entry>,
     pub delivered: u64,
-    /// Everybody has everything up to here.
+    /// All members have all entries up to this position.
     pub stable: u64,
-    /// Of the sequencer: how far each member's log reaches.
+    /// On the sequencer: the end of each member's log.
     pub acks: BTreeMap<NodeId, u64>,
-    /// Members are to be told of `stable`; the sequencer of this node's `have`.
+    /// Whether an update is pending: `stable` from the sequencer to the members, or `have` from a member to the sequencer.
     pub owes: bool,
-    /// Of the sequencer: what waits until the groups are told.
+    /// On the sequencer: the entries that are held back until the groups have been sent.
     pub early: Option<Vec<Entry>>,
 }
 
@@ -46,7 +46,7 @@ impl Primary {
         }
     }
 
-    /// The log reaches to here without a gap.
+    /// Returns the end of this node's contiguous log.
     pub fn have(&self) -> u64 {
         self.delivered + self.log.len() as u64
     }
@@ -55,12 +55,12 @@ impl Primary {
         Held { view: self.view, members: self.members.clone(), have: self.have() }
     }
 
-    /// As somebody knows it who has nothing of its log.
+    /// Describes the view as it is known to a node that has none of its log.
     pub fn seen(&self) -> Attempt {
         Attempt { view: self.view, members: self.members.clone(), lost: Vec::new(), cut: self.begin }
     }
 
-    /// Takes the next entry; one that does not follow is not the sequencer's.
+    /// Appends the next entry. An entry that is out of sequence cannot be the sequencer's, and is rejected.
     pub fn push(&mut self, index: u64, entry: Entry) -> bool {
         let next = index == self.have() + 1;
         if next {
@@ -69,7 +69,7 @@ impl Primary {
         next
     }
 
-    /// At the sequencer: `node` has everything up to `have`.
+    /// On the sequencer: records that `node` has all entries up to `have`.
     pub fn acknowledge(&mut self, node: NodeId, have: u64) {
         let own = self.have();
         if let Some(ack) = self.acks.get_mut(&node) {
@@ -82,7 +82,7 @@ impl Primary {
         }
     }
 
-    /// The next entry that may be delivered.
+    /// Returns the next entry that may be delivered.
     pub fn deliver(&mut self) -> Option<Entry> {
         if self.delivered >= self.stable {
             return None;
@@ -92,7 +92,7 @@ impl Primary {
         Some(entry)
     }
 
-    /// Ends the log at `cut`; everything up to there may be delivered. False where it does not reach so far.
+    /// Truncates the log at `cut`, and makes everything up to there deliverable. Returns false if `cut` is outside the log.
     pub fn cut(&mut self, cut: u64) -> bool {
         if cut < self.delivered || cut > self.have() {
             return false;

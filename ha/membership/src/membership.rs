@@ -1,4 +1,4 @@
-//! The machine: what comes in, the log in a view, groups. How views change is in [`crate::change`].
+//! The membership state machine: its inputs, the log within a view, and groups. View changes are in [`crate::change`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -13,24 +13,24 @@ use crate::{
     Stored, View,
 };
 
-/// See the crate.
+/// One node's membership state machine. The crate documentation lists its invariants.
 pub struct Membership {
     pub(crate) config: MembershipConfig,
     pub(crate) started: Mono,
     pub(crate) links: BTreeMap<NodeId, Incarnation>,
     pub(crate) rows: BTreeMap<NodeId, Row>,
-    /// What follows from the rows, until one changes.
+    /// This node's partition, cached until a row changes.
     pub(crate) part: Option<Vec<Life>>,
-    /// Peers that did not take part in a round, and until when they count as out of reach.
+    /// The peers that failed to take part in a round, each with the time until which it counts as unreachable.
     pub(crate) deaf: BTreeMap<NodeId, Mono>,
-    /// Since when this node meets a quorate view that it is not in.
+    /// Since when this node has been in contact with a quorate view that it is not part of.
     pub(crate) meets: Option<Mono>,
     pub(crate) view: Option<View>,
-    /// Wishes that the view was judged with.
+    /// Each member's `wish` counter at the time when the view was judged.
     pub(crate) wishes: BTreeMap<NodeId, u64>,
-    /// A link within the view broke, or a round froze it: it ends, whoever is there.
+    /// Whether the view must be replaced even if its members are unchanged, because one of its links broke or a round froze it.
     pub(crate) broken: bool,
-    /// A link within the view was lost, and there is another one.
+    /// Whether a link within the view was lost and has been re-established.
     pub(crate) regained: bool,
     pub(crate) interrupted: bool,
     pub(crate) phase: Phase,
@@ -38,29 +38,29 @@ pub struct Membership {
     pub(crate) failures: u32,
     pub(crate) primary: Option<Primary>,
     pub(crate) attempts: Vec<Attempt>,
-    /// Quorate views that this node saw and holds nothing of.
+    /// The quorate views that this node has seen but holds no state of.
     pub(crate) past: Vec<Attempt>,
-    /// Writes to stable storage under way, and since when.
+    /// The writes to stable storage in flight, with their start times.
     pub(crate) persists: VecDeque<(u64, ViewId, Mono)>,
-    /// They took too long: this node takes part in nothing until they are done.
+    /// Whether those writes have taken too long. This node takes part in nothing until they finish.
     pub(crate) stuck: bool,
     pub(crate) persist_number: u64,
-    /// This node went on alone after it outlived the others, and has met none of them since.
+    /// Whether this node continued alone after the others were fenced, and has not met any of them since.
     pub(crate) unsure: bool,
-    /// Before it does, it begins a view that is later than theirs.
+    /// Whether this node must first form a view later than the others' before it merges with them.
     pub(crate) renews: bool,
-    /// This node's entries that are not delivered, oldest first.
+    /// This node's undelivered entries, oldest first.
     pub(crate) pending: VecDeque<(u64, Body)>,
     next_local: u64,
     joined: BTreeSet<String>,
     pub(crate) groups: Groups,
-    /// The groups are those of the others. Who came and was not told yet has delivered nothing.
+    /// Whether `groups` matches the other members' groups. A new member that has not received them yet has delivered nothing.
     pub(crate) informed: bool,
     pub(crate) outputs: VecDeque<Output>,
 }
 
 impl Membership {
-    /// A node that just started, without a view.
+    /// Creates the state machine for a node that has just started and has no view.
     pub fn new(cx: &mut Cx<'_>, config: MembershipConfig) -> Self {
         let row = Row {
             node: config.me,
@@ -111,12 +111,12 @@ impl Membership {
         this
     }
 
-    /// There is a link to this life of `peer`.
+    /// Reports a link to this incarnation of `peer`.
     pub fn peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId, incarnation: Incarnation) {
         self.links.insert(peer, incarnation);
         let member = self.view.as_ref().and_then(|v| v.member(peer));
         self.regained |= member.is_some_and(|m| m.incarnation == incarnation);
-        // What it did not answer may have been lost with the link before; it answers now.
+        // A missing reply may have been lost with the previous link, and the peer responds now.
         self.deaf.remove(&peer);
         let rows = self.rows.values().cloned().collect();
         self.send(peer, &Wire::Rows(rows));
@@ -124,27 +124,27 @@ impl Membership {
         self.consider(cx);
     }
 
-    /// The link to `peer` is over.
+    /// Reports that the link to `peer` has ended.
     pub fn peer_down(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
         if self.links.remove(&peer).is_none() {
             return;
         }
         if self.view.as_ref().is_some_and(|v| v.member(peer).is_some()) {
-            // What was on its way may be lost: another link to the same node does not mend the view. Who has lost none hears of
-            // that, too: the lowest node proposes the next one.
+            // Messages in flight may be lost, so a new link to the same node does not repair the view. Also tell the nodes that
+            // have lost no link, because the lowest node proposes the next view.
             self.broken = true;
             self.interrupt();
             self.change_row(|row| row.wish += 1);
         }
         if self.needs(peer) {
-            // The round could only run out of time.
+            // The round could only time out.
             self.give_up(cx);
         }
         self.say_row();
         self.consider(cx);
     }
 
-    /// A message of `peer` came over its link. Whatever it holds.
+    /// Handles a message from `peer`'s link. Its content may be arbitrary.
     pub fn handle_message(&mut self, cx: &mut Cx<'_>, peer: NodeId, bytes: &[u8]) {
         let (true, Some(wire)) = (self.links.contains_key(&peer), Wire::decode(bytes)) else { return };
         match wire {
@@ -179,8 +179,8 @@ impl Membership {
         self.consider(cx);
     }
 
-    /// Runs `then` where `view` is the present one and not frozen. Word from a view that was accepted here means that
-    /// somebody installed it, so that everybody accepted it.
+    /// Runs `then` if `view` is current and not frozen. A message from a view that this node has accepted proves that some node
+    /// has installed it, and so that all members have accepted it.
     fn in_view(&mut self, cx: &mut Cx<'_>, view: ViewId, then: impl FnOnce(&mut Self)) {
         self.committed(cx, view);
         if self.flows() && self.primary.as_ref().is_some_and(|p| p.view == view) {
@@ -188,14 +188,14 @@ impl Membership {
         }
     }
 
-    /// Messages go: the view is quorate, this node takes part in it, and nobody is changing it.
+    /// Whether messages flow: the view is quorate, this node takes part in it, and no view change is in progress.
     fn flows(&self) -> bool {
         let present = self.view.as_ref().filter(|v| v.quorate).map(|v| v.id);
         let active = present.is_some() && self.primary.as_ref().map(|p| p.view) == present;
         active && !self.broken && matches!(self.phase, Phase::Operational | Phase::Gather { .. })
     }
 
-    /// At the sequencer: gives an entry its number.
+    /// On the sequencer: assigns an entry its position in the log.
     fn number(&mut self, from: NodeId, entry: Entry) {
         let me = self.config.me;
         let Some(primary) = self.primary.as_mut().filter(|p| p.sequencer == me) else { return };
@@ -231,7 +231,7 @@ impl Membership {
         }
     }
 
-    /// Hands out everything that all members have.
+    /// Delivers the entries that all members have.
     pub(crate) fn deliver(&mut self) {
         while let Some(entry) = self.primary.as_mut().and_then(Primary::deliver) {
             if entry.from == self.config.me && self.pending.front().is_some_and(|p| p.0 == entry.local) {
@@ -252,7 +252,7 @@ impl Membership {
             Body::Join(group) => {
                 let was = self.groups.get_mut(&group).is_some_and(|g| g.remove(&entry.from));
                 if was && entry.from != self.config.me {
-                    // That was its life before, which ended with a view that was installed nowhere here.
+                    // That was the node's previous incarnation, which ended in a view that no current member installed.
                     self.tell_group(&group, Vec::new(), vec![entry.from]);
                 }
                 self.groups.entry(group.clone()).or_default().insert(entry.from);
@@ -272,12 +272,12 @@ impl Membership {
         }
     }
 
-    /// The last entry of the log that was delivered.
+    /// Returns the position of the last delivered entry.
     pub(crate) fn place(&self) -> u64 {
         self.primary.as_ref().map_or(0, |p| p.delivered)
     }
 
-    /// Takes nodes out of all groups.
+    /// Removes nodes from all groups.
     pub(crate) fn drop_from_groups(&mut self, gone: &BTreeSet<NodeId>) {
         let names: Vec<String> = self.groups.keys().cloned().collect();
         for name in names {
@@ -302,7 +302,7 @@ impl Membership {
         }
     }
 
-    /// Joins a named group; [`Output::Group`] follows. Membership outlives views, not restarts.
+    /// Joins a named group. [`Output::Group`] follows. Group membership survives view changes but not restarts.
     pub fn join(&mut self, cx: &mut Cx<'_>, group: &str) {
         if group.len() <= GROUP_BYTES_MAX && self.joined.insert(group.to_owned()) {
             self.offer(Body::Join(group.to_owned()));
@@ -310,7 +310,7 @@ impl Membership {
         }
     }
 
-    /// Leaves it.
+    /// Leaves a group.
     pub fn leave(&mut self, cx: &mut Cx<'_>, group: &str) {
         if self.joined.remove(group) {
             self.offer(Body::Leave(group.to_owned()));
@@ -318,13 +318,13 @@ impl Membership {
         }
     }
 
-    /// The groups that it joined.
+    /// Returns the groups that this node has joined.
     pub fn joined(&self) -> impl Iterator<Item = &str> {
         self.joined.iter().map(String::as_str)
     }
 
-    /// Sends to all members of the group, this node included, in the total order. It waits for a quorate view, is kept over
-    /// changes of views, and is delivered once.
+    /// Sends a message to all members of the group, including this node, in total order. The message waits for a quorate view,
+    /// survives view changes, and is delivered once.
     pub fn broadcast(&mut self, cx: &mut Cx<'_>, group: &str, bytes: Vec<u8>) -> Result<(), BroadcastError> {
         if !self.joined.contains(group) {
             return Err(BroadcastError::NotJoined);
@@ -350,7 +350,7 @@ impl Membership {
         }
     }
 
-    /// Gives an entry of this node to the sequencer.
+    /// Submits one of this node's entries to the sequencer.
     pub(crate) fn submit(&mut self, local: u64, body: Body) {
         let me = self.config.me;
         let Some((view, to)) = self.primary.as_ref().map(|p| (p.view, p.sequencer)) else { return };
@@ -362,14 +362,14 @@ impl Membership {
         }
     }
 
-    /// Asks for quorum to be judged again: votes changed, or a device's.
+    /// Requests that quorum be judged again, because the votes of a node or device have changed.
     pub fn reconsider(&mut self, cx: &mut Cx<'_>) {
         self.change_row(|row| row.wish += 1);
         self.consider(cx);
     }
 
-    /// This node no longer has what the quorum of the present view stands on, or of the one that is being agreed on: nothing
-    /// goes on in it from now on, here and wherever that is heard, and quorum is judged again.
+    /// Reports that this node has lost the basis for the quorum of the current view, or of the view being agreed on. The view
+    /// stops immediately on this node and on each node that learns of this, and quorum is judged again.
     pub fn forfeit(&mut self, cx: &mut Cx<'_>) {
         if !matches!(self.phase, Phase::Operational | Phase::Gather { .. }) {
             self.give_up(cx);
@@ -381,7 +381,7 @@ impl Membership {
         self.consider(cx);
     }
 
-    /// Ends the present view where a member goes on in it no longer ([`Membership::forfeit`]).
+    /// Ends the current view if one of its members has forfeited it ([`Membership::forfeit`]).
     pub(crate) fn heed(&mut self) {
         let Some(view) = self.view.as_ref().filter(|_| !self.broken) else { return };
         let row = |m: &Member| self.rows.get(&m.id).filter(|r| r.incarnation == m.incarnation);
@@ -391,23 +391,24 @@ impl Membership {
         }
     }
 
-    /// Takes over what another voter stored that is not a node: a quorum device. From now on this node speaks for it.
+    /// Adopts the state that a quorum device, which is a voter but not a node, has stored. From now on, this node speaks for the
+    /// device.
     pub fn recall(&mut self, stored: &Stored) {
         if stored.epoch > self.promised.epoch && stored.is_whole() {
             self.promised = ViewId { epoch: stored.epoch, proposer: u32::MAX };
         }
         let (own, seen) = ((self.config.me, self.config.incarnation), self.seen());
-        // A view with this life of this node in it, that it never accepted, was never there.
+        // A view that lists this incarnation, but that it never accepted, was never installed.
         let news = |a: &Attempt| !a.members.contains(&own) && !seen.iter().any(|s| s.view == a.view);
         self.past.extend(decode_views(&stored.views).into_iter().filter(news));
         self.past.drain(..self.past.len().saturating_sub(ATTEMPTS_MAX));
     }
 
-    /// This node gave up all state of quorate views (its services are stopped, its locks gone, its storage closed): it comes
-    /// back as [`crate::Standing::Fresh`].
+    /// Reports that this node has discarded all state from quorate views: its services are stopped, its locks are gone and its
+    /// storage is closed. It rejoins as [`crate::Standing::Fresh`].
     pub fn reset(&mut self, cx: &mut Cx<'_>) {
         if !matches!(self.phase, Phase::Operational | Phase::Gather { .. }) {
-            // What was promised in this round speaks of state that is gone.
+            // The promise in this round describes state that no longer exists.
             self.give_up(cx);
         }
         self.past = self.seen();
@@ -422,14 +423,15 @@ impl Membership {
         self.consider(cx);
     }
 
-    /// Leaves the cluster cleanly: the others install a view without this node at once. There is no way back in this life.
+    /// Leaves the cluster cleanly, so that the others immediately install a view without this node. This incarnation cannot
+    /// rejoin.
     pub fn shut_down(&mut self, cx: &mut Cx<'_>) {
         self.interrupt();
         self.change_row(|row| row.leaves = true);
         self.consider(cx);
     }
 
-    /// What to do next.
+    /// Returns the next action for the node to perform.
     pub fn poll_output(&mut self) -> Option<Output> {
         if self.outputs.is_empty() {
             self.pay();
@@ -437,7 +439,8 @@ impl Membership {
         self.outputs.pop_front()
     }
 
-    /// Tells the sequencer how far the log reaches, and the members how far it is stable: once for all that came together.
+    /// Sends one acknowledgement for each batch of entries: the end of the log to the sequencer or, from the sequencer, the
+    /// stable position to the members.
     fn pay(&mut self) {
         let (me, flows) = (self.config.me, self.flows());
         let Some(primary) = self.primary.as_mut().filter(|p| p.owes && flows) else { return };
@@ -455,32 +458,32 @@ impl Membership {
         }
     }
 
-    /// The present view.
+    /// Returns the current view.
     pub fn view(&self) -> Option<&View> {
         self.view.as_ref()
     }
 
-    /// Entries of this node that are not delivered yet.
+    /// Returns the number of this node's undelivered entries.
     pub fn waiting(&self) -> usize {
         self.pending.len()
     }
 
-    /// Whether messages go at the moment.
+    /// Whether messages are currently flowing.
     pub fn is_operational(&self) -> bool {
         !self.interrupted && self.flows()
     }
 
-    /// Others are in a later quorate view than this node, as they say.
+    /// Whether other nodes report a later quorate view than this node's.
     pub fn is_behind(&self) -> bool {
         self.rows.values().filter_map(|r| r.holds).max() > self.view.as_ref().map(|v| v.id)
     }
 
-    /// Stable storage does not answer: this node takes part in nothing until it does.
+    /// Whether stable storage hangs. This node takes part in nothing until it responds.
     pub fn is_stuck(&self) -> bool {
         self.stuck
     }
 
-    /// Members of a group that this node is in.
+    /// Returns the members of a group that this node is in.
     pub fn group(&self, name: &str) -> Vec<NodeId> {
         self.groups.get(name).into_iter().flatten().copied().collect()
     }
@@ -503,7 +506,7 @@ impl Membership {
         }
     }
 
-    /// Quorate views that this node knows of.
+    /// Returns the quorate views that this node knows of.
     fn seen(&self) -> Vec<Attempt> {
         let held = self.primary.as_ref().map(Primary::seen);
         let all = self.past.iter().cloned().chain(held).chain(self.attempts.iter().cloned());
@@ -512,14 +515,14 @@ impl Membership {
         all
     }
 
-    /// Puts on stable storage what the judge knows now, whatever becomes of the view. Says which [`Output::Persist`] that is.
+    /// Persists the judge's current state, independently of any view change. Returns the number of the [`Output::Persist`].
     pub fn keep(&mut self, cx: &mut Cx<'_>) -> u64 {
-        // No view has this id: nothing goes on after it.
+        // No view has this ID, so no round continues after the write.
         self.persist(cx, ViewId::default());
         self.persist_number
     }
 
-    /// Puts the promised epoch and the judge's knowledge on stable storage; `ballot` goes on after that.
+    /// Persists the promised epoch and the judge's state. The round of `ballot` continues afterwards.
     pub(crate) fn persist(&mut self, cx: &mut Cx<'_>, ballot: ViewId) {
         self.persist_number += 1;
         let number = self.persist_number;

@@ -1,11 +1,11 @@
-//! Who belongs together: parts in which everybody reaches everybody, computed alike by all who know the same.
+//! Splits the nodes into fully connected partitions. All nodes that have the same connectivity data compute the same result.
 
-/// Nodes as bits.
+/// A set of nodes as a bitmask.
 pub type Set = u16;
 
-/// Splits the nodes `0..reach.len()` (at most 16) into parts. `reach[n]` is whom n reaches; only what goes both ways counts.
-/// The first part is the largest, by weight, then by how many of its nodes are in `before`, then with the lowest nodes; the
-/// next one is that of the rest.
+/// Splits the nodes `0..reach.len()` (at most 16) into partitions. `reach[n]` is the set that node n reaches, and only
+/// bidirectional links count. The first partition is the best by weight, then by the number of its nodes in `before`, then by
+/// having the lowest nodes. Each further one is the best among the remaining nodes.
 pub fn split(reach: &[Set], weight: &[u32], before: Set) -> Vec<Set> {
     let n = reach.len().min(16);
     let both = |a: usize, b: usize| a != b && reach[a] & 1 << b != 0 && reach[b] & 1 << a != 0;
@@ -21,8 +21,8 @@ pub fn split(reach: &[Set], weight: &[u32], before: Set) -> Vec<Set> {
     parts
 }
 
-/// The best set within `rest`. What is not connected is looked at on its own, and who reaches everybody is in it anyway: so
-/// all sets are tried only where links are cut in a tangle.
+/// Finds the best fully connected set within `rest`. Disconnected components are handled separately, and a node that reaches all
+/// others is always included, so the exhaustive search is needed only for tangled link failures.
 fn best(mutual: &[Set], weight: &[u32], before: Set, rest: Set) -> Set {
     if rest == 0 {
         return 0;
@@ -41,7 +41,7 @@ fn best(mutual: &[Set], weight: &[u32], before: Set, rest: Set) -> Set {
     best_of_all(mutual, weight, before, rest)
 }
 
-/// Everybody whom the lowest node of `rest` reaches, over others too.
+/// Returns the connected component of the lowest node in `rest`.
 fn connected(mutual: &[Set], rest: Set) -> Set {
     let mut found: Set = rest & rest.wrapping_neg();
     loop {
@@ -54,8 +54,8 @@ fn connected(mutual: &[Set], rest: Set) -> Set {
     }
 }
 
-/// Votes first, then nodes, then those that were together before. With equal scores the one with the lowest nodes: that has
-/// the lowest bit which the two do not share.
+/// Compares sets by votes, then by size, then by the number of nodes that were together before. A tie goes to the set with the
+/// lowest nodes, which is the one that has the lowest bit in which they differ.
 fn is_better(weight: &[u32], before: Set, a: Set, b: Set) -> bool {
     let score = |set: Set| {
         let votes = (0..16).filter(|n| set & 1 << n != 0).map(|n| own(weight, n)).sum::<u64>();
@@ -70,7 +70,7 @@ fn own(weight: &[u32], n: usize) -> u64 {
     u64::from(weight.get(n).copied().unwrap_or(0)) * 64 + 1
 }
 
-/// Tries all sets that nobody can be added to.
+/// Tries all maximal cliques.
 fn best_of_all(mutual: &[Set], weight: &[u32], before: Set, rest: Set) -> Set {
     let mut found = 0;
     grow(mutual, (0, rest, 0), &mut |set| {
@@ -81,14 +81,14 @@ fn best_of_all(mutual: &[Set], weight: &[u32], before: Set, rest: Set) -> Set {
     found
 }
 
-/// Adds nodes of `open`, each of which reaches all of `set`, until there is none (Bron and Kerbosch, CACM 16, 1973). Sets with
-/// nodes of `done` were tried.
+/// Enumerates maximal cliques (Bron and Kerbosch, CACM 16, 1973) by extending `set` with nodes from `open`, each of which reaches
+/// all of `set`. Sets that contain nodes of `done` have already been tried.
 fn grow(mutual: &[Set], (set, mut open, mut done): (Set, Set, Set), whole: &mut impl FnMut(Set)) {
     if open | done == 0 {
         whole(set);
         return;
     }
-    // Each whole set has this node or one that it does not reach.
+    // Every maximal clique contains the pivot node or a node that the pivot does not reach.
     let near = |n: &usize| (mutual[*n] & open).count_ones();
     let middle = (0..mutual.len()).filter(|n| (open | done) & 1 << n != 0).max_by_key(near);
     let skipped = middle.map_or(0, |n| mutual[n]);
@@ -130,9 +130,9 @@ mod tests {
         assert_eq!(split(&mesh(3, &[(0, 2)]), &[1, 1, 1], 0b110), [0b110, 0b001]);
     }
 
-    /// Tries all sets. Whether a set is whole follows from the set without its lowest node, which comes earlier.
+    /// Tries all sets. Whether a set is fully connected follows from the set without its lowest node, which is visited earlier.
     fn all_tried(mutual: &[Set], weight: &[u32], before: Set, rest: Set) -> Set {
-        // By set: 0 where it is not whole, else its weight and one.
+        // Indexed by set: 0 if it is not fully connected, or else its weight plus one.
         let mut heavy = vec![0u64; usize::from(rest) + 1];
         heavy[0] = 1;
         let mut found = (0, (0, 0));

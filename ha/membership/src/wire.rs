@@ -1,4 +1,4 @@
-//! What nodes say to each other.
+//! The messages of the membership protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,45 +7,45 @@ use serde::{Deserialize, Serialize};
 
 use crate::View;
 
-/// A node in one of its lives.
+/// One incarnation of a node.
 pub(crate) type Life = (NodeId, Incarnation);
-/// Members of each group.
+/// The members of each group.
 pub(crate) type Groups = BTreeMap<String, BTreeSet<NodeId>>;
 
-/// What a node says of itself; everybody passes newer rows on.
+/// The status that a node publishes about itself. All nodes forward newer rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Row {
     pub node: NodeId,
     pub incarnation: Incarnation,
-    /// Grows with each change within a life.
+    /// Increases with each change within an incarnation.
     pub version: u64,
-    /// Whom it has a link with.
+    /// The peers that the node has a link to.
     pub reaches: Vec<Life>,
-    /// The quorate view whose state it holds.
+    /// The quorate view whose state the node holds.
     pub holds: Option<ViewId>,
-    /// It has had a view in this life.
+    /// Whether this incarnation has had a view.
     pub settled: bool,
-    /// It leaves the cluster.
+    /// Whether the node is leaving the cluster.
     pub leaves: bool,
-    /// It came to a view that is there, and does not reach all of its members yet: it is not counted in.
+    /// Whether the node has found an existing view and does not reach all its members yet. It is not counted until it does.
     pub waits: bool,
-    /// Grows when it wants quorum to be judged again.
+    /// Increases when the node wants quorum to be judged again.
     pub wish: u64,
-    /// It goes on in no view up to that one any more, and nobody does who is in it.
+    /// The node has stopped in all views up to this one, and their other members must stop too.
     pub forfeits: Option<ViewId>,
-    /// Its votes.
+    /// The node's votes.
     pub weight: u32,
 }
 
-/// A quorate view that was accepted, and that somebody may have installed.
+/// A quorate view that was accepted, and that some node may have installed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Attempt {
     pub view: ViewId,
-    /// Its active members.
+    /// The view's active members.
     pub members: Vec<Life>,
-    /// Who was lost with it: where nobody installed it, nobody was told.
+    /// The nodes that were lost in the change to this view. If no node installed it, their loss was never announced.
     pub lost: Vec<Life>,
-    /// Where it cuts the log.
+    /// The position at which the view cuts the log.
     pub cut: u64,
 }
 
@@ -54,21 +54,21 @@ pub(crate) struct Attempt {
 pub(crate) struct Held {
     pub view: ViewId,
     pub members: Vec<Life>,
-    /// Its log reaches to here without a gap.
+    /// The end of the node's contiguous log.
     pub have: u64,
 }
 
-/// A participant's answer to a proposal.
+/// A participant's reply to a proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Promise {
     pub held: Option<Held>,
-    /// Accepted after `held`, oldest first.
+    /// The views accepted after `held`, oldest first.
     pub attempts: Vec<Attempt>,
-    /// Seen in earlier lives, before a reset, or without taking part.
+    /// The views seen in earlier incarnations, before a reset, or without taking part.
     pub past: Vec<Attempt>,
     pub knowledge: Vec<u8>,
     pub wish: u64,
-    /// It knows the groups.
+    /// Whether the participant knows the groups.
     pub informed: bool,
 }
 
@@ -76,12 +76,12 @@ pub(crate) struct Promise {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Install {
     pub view: View,
-    /// Where the log is cut; of a quorate view.
+    /// The position at which the log is cut, if the view is quorate.
     pub cut: u64,
     pub knowledge: Vec<u8>,
-    /// Wishes that were judged.
+    /// Each participant's `wish` counter when the view was judged.
     pub wishes: Vec<(NodeId, u64)>,
-    /// Who tells the groups to those that do not know them, before anything else is said.
+    /// The member that sends the groups to those that do not know them, before any other entry.
     pub teacher: Option<NodeId>,
 }
 
@@ -89,7 +89,7 @@ pub(crate) struct Install {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub from: NodeId,
-    /// The sender's own number.
+    /// The sender's own sequence number.
     pub local: u64,
     pub body: Body,
 }
@@ -102,7 +102,7 @@ pub(crate) enum Body {
     },
     Join(String),
     Leave(String),
-    /// All groups, for members that do not know them: the first entry of a view that has such.
+    /// All groups, for members that do not know them. If a view has such members, this is its first entry.
     Groups(Groups),
 }
 
@@ -128,12 +128,12 @@ pub(crate) enum Wire {
     Commit {
         ballot: ViewId,
     },
-    /// To the sequencer.
+    /// An entry submitted to the sequencer.
     Data {
         view: ViewId,
         entry: Entry,
     },
-    /// From it. Everything up to `stable` is with everybody.
+    /// A numbered entry from the sequencer. All members have all entries up to `stable`.
     Ordered {
         view: ViewId,
         index: u64,
@@ -150,12 +150,12 @@ pub(crate) enum Wire {
     },
 }
 
-/// Version of the bytes in [`crate::Stored::views`]. They are also what a quorum device remembers for whichever node holds it next.
+/// The format version of [`crate::Stored::views`]. A quorum device stores the same bytes for the next node that holds it.
 pub const VIEWS_FORMAT: u32 = 1;
 
-/// For stable storage.
+/// Encodes views for stable storage.
 pub(crate) fn encode_views(views: &[Attempt]) -> Vec<u8> {
-    // Serializing owned data into a vector has nothing that could fail.
+    // Serializing owned data into a vector cannot fail.
     postcard::to_stdvec(views).unwrap_or_default()
 }
 
@@ -168,7 +168,7 @@ pub(crate) fn decode_views(bytes: &[u8]) -> Vec<Attempt> {
 
 impl Wire {
     pub fn encode(&self) -> Vec<u8> {
-        // Serializing owned data into a vector has nothing that could fail.
+        // Serializing owned data into a vector cannot fail.
         postcard::to_stdvec(self).unwrap_or_default()
     }
 

@@ -1,24 +1,28 @@
-//! What plinthd is asked about the cluster over the control socket (common/control), and what it answers.
+//! The cluster requests that plinthd accepts on the control socket (common/control), and its replies.
 //!
-//! | operation | question | answer |
+//! | operation | request | reply |
 //! |---|---|---|
-//! | `cluster.join` | `{}` | `{}`: this node begins to look for the others |
-//! | `cluster.leave` | [`Leave`] | `{}`, once it is out |
+//! | `cluster.join` | `{}` | `{}`: this node starts to look for the others |
+//! | `cluster.leave` | [`Leave`] | `{}`, once the node has left |
 //! | `cluster.status` | `{}` | [`Cluster`] |
 //! | `cluster.expected` | [`Votes`] | `{}` |
-//! | `cluster.votes` | [`NodeVotes`] | [`Configured`], once every member has a cluster.conf with it |
-//! | `cluster.kill` | [`Whom`] | `{}`: the others make the node harmless from now on |
-//! | `cluster.configure` | [`Proposal`] | [`Configured`], once every member has it |
-//! | `cluster.explain` | [`About`] | `[String]`: a sentence each |
+//! | `cluster.votes` | [`NodeVotes`] | [`Configured`], once every member has the changed cluster.conf |
+//! | `cluster.kill` | [`Whom`] | `{}`: the other members now fence the node |
+//! | `cluster.configure` | [`Proposal`] | [`Configured`], once every member has the file |
+//! | `cluster.explain` | [`About`] | `[String]`: one sentence each |
 //! | `fence.status` | `{}` | [`FenceDomain`] |
-//! | `fence.node` | [`Whom`] | `{}`: it has begun; `fence.status` tells how it goes |
+//! | `fence.node` | [`Whom`] | `{}`: fencing has begun, and `fence.status` shows its progress |
 //! | `fence.acknowledge` | [`Whom`] | `{}` |
-//! | `fence.drill` | `{}` | `[Check]`, at the end; before it [`DrillProgress`] as progress |
-//! | `fence.log` | `{}` | `[String]`: fencing's last lines, the latest last, each with its time in seconds since 1970 |
+//! | `fence.drill` | `{}` | `[Check]` at the end; until then, [`DrillProgress`] as progress |
+//! | `fence.log` | `{}` | `[String]`: the latest fencing log lines, oldest first, each with its time in seconds since 1970 |
 //!
-//! A node is named as in cluster.conf: its name, or another name of it. Refusals have one of these kinds: `not_joined` (this
-//! node is in no cluster; everything but `cluster.join` has it), `joined` (it is in one already), `unknown_node`, `busy`
-//! (something still uses the cluster), `not_newer`, `other_cluster`, `invalid`, `refused` (everything else that is not done).
+//! A node is identified by its name or an alternative name in cluster.conf. Refusals have one of these kinds:
+//!
+//! - `not_joined`: this node is in no cluster (any operation except `cluster.join`)
+//! - `joined`: this node is already in a cluster
+//! - `busy`: something still uses the cluster
+//! - `unknown_node`, `not_newer`, `other_cluster`, `invalid`
+//! - `refused`: any other reason
 
 use std::net::IpAddr;
 
@@ -27,66 +31,66 @@ pub use ha_fence::{Check, Proof, Record, Victim};
 pub use ha_quorum::Status as Quorum;
 use serde::{Deserialize, Serialize};
 
-/// The kind of a refusal where this node is in no cluster.
+/// The refusal kind for a node that is not in a cluster.
 pub const NOT_JOINED: &str = "not_joined";
 
-/// `cluster.leave`
+/// The request for `cluster.leave`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Leave {
-    /// The votes of this node are not expected any more, whatever the policy says.
+    /// Stop expecting this node's votes, regardless of the quorum policy.
     pub remove: bool,
-    /// Also where something still uses the cluster.
+    /// Leave even if something still uses the cluster.
     pub force: bool,
 }
 
-/// A node by its name.
+/// A request that names a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Whom {
-    /// As in cluster.conf.
+    /// The node's name in cluster.conf.
     pub node: String,
 }
 
-/// A node, or the cluster as a whole.
+/// A request about one node or the whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct About {
-    /// As in cluster.conf.
+    /// The node's name in cluster.conf, or `None` for the whole cluster.
     pub node: Option<String>,
 }
 
-/// `cluster.expected`
+/// The request for `cluster.expected`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Votes {
-    /// Votes that are expected from now on, those of the quorum device included.
+    /// The new expected votes, including those of the quorum device.
     pub votes: u32,
 }
 
-/// `cluster.votes`
+/// The request for `cluster.votes`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeVotes {
-    /// Whose; this node's own where there is none.
+    /// The node to change. The default is the local node.
     #[serde(default)]
     pub node: Option<String>,
-    /// Its votes from now on.
+    /// The node's new votes.
     pub votes: u32,
 }
 
-/// `cluster.configure`
+/// The request for `cluster.configure`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// The whole text of a cluster.conf.
+    /// The complete text of a cluster.conf.
     pub text: String,
 }
 
-/// Every member goes by the new configuration.
+/// The reply once every member uses the new configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Configured {
-    /// `config_version` that was.
+    /// The previous `config_version`.
     pub from: u64,
-    /// That is.
+    /// The new `config_version`.
     pub to: u64,
-    /// What is not so yet: a sentence each.
+    /// What has not taken effect yet, one sentence each.
     #[serde(default)]
     pub later: Vec<String>,
 }
@@ -98,81 +102,81 @@ impl From<crate::Change> for Configured {
     }
 }
 
-/// Where this node is.
+/// This node's membership state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Way {
-    /// In no view yet.
+    /// The node is not in a view yet.
     Joining,
-    /// In one.
+    /// The node is in a view.
     Member,
-    /// On its way out.
+    /// The node is leaving.
     Leaving,
 }
 
 /// The cluster as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
-    /// Its name.
+    /// The cluster's name.
     pub name: String,
-    /// cman's number for it.
+    /// cman's cluster ID.
     pub id: u16,
-    /// `config_version` that this node goes by.
+    /// The `config_version` that this node uses.
     pub config_version: u64,
     /// The multicast address that cman would use. Nothing is sent there.
     pub multicast: String,
-    /// This node.
+    /// The local node.
     pub me: NodeId,
-    /// Where it is.
+    /// The local node's membership state.
     pub way: Way,
-    /// The epoch of its view; 0 before the first.
+    /// The epoch of the current view, or 0 before the first.
     pub generation: u64,
-    /// Votes.
+    /// The votes and quorum.
     pub quorum: Quorum,
-    /// The survivor of two goes on.
+    /// Whether `two_node` is set, so that the survivor of two nodes continues.
     pub two_node: bool,
-    /// It was in a quorate view, and has not given up what it had there.
+    /// Whether the node was in a quorate view and still holds its state from there.
     pub has_state: bool,
-    /// What uses the cluster on this node: names of groups.
+    /// The names of the groups that use the cluster on this node.
     pub subsystems: Vec<String>,
-    /// The quorum disk, where one is configured.
+    /// The quorum disk, if one is configured.
     pub disk: Option<QuorumDisk>,
-    /// Every configured node by id, and members that are not configured.
+    /// All configured nodes by ID, and any members that are not configured.
     pub nodes: Vec<NodeStatus>,
     /// How long a failover takes.
     pub budget: FailoverBudget,
-    /// What needs an operator, one sentence each.
+    /// The problems that need an operator, one sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
 }
 
-/// The quorum disk, or a witness.
+/// The status of the quorum disk or witness.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuorumDisk {
-    /// Where it was found, or is looked for.
+    /// The device that was found, or that is being searched for.
     pub device: String,
-    /// It can be read and written.
+    /// Whether the device can be read and written.
     pub online: bool,
-    /// Who is its master: that node's side has the votes.
+    /// The master, whose partition has the device's votes.
     #[serde(default)]
     pub master: Option<NodeId>,
-    /// In words: who is its master, this node's score, and what is wrong.
+    /// A description of the master, this node's score, and any problem.
     pub state: String,
 }
 
-/// What a node is to the others.
+/// A node's standing in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Standing {
-    /// It takes part.
+    /// The node is an active member.
     Member,
-    /// It is there with old state, and takes part once it has given that up.
+    /// The node is present with stale state, and becomes active once it has discarded that.
     Stale,
-    /// It is not there.
+    /// The node is absent.
     Away,
 }
 
-/// A node.
+/// The status of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// `@nodeid`.
@@ -181,43 +185,43 @@ pub struct NodeStatus {
     pub name: String,
     /// `@votes`.
     pub votes: u32,
-    /// It is in cluster.conf.
+    /// Whether the node is in cluster.conf.
     pub configured: bool,
-    /// What it is to the others.
+    /// The node's standing in the cluster.
     pub standing: Standing,
-    /// Since when, seconds since 1970.
+    /// When the node joined, in seconds since 1970.
     pub joined_unix: Option<u64>,
-    /// The epoch at which it came; 0 where it is not there.
+    /// The epoch at which the node joined, or 0 if it is absent.
     pub joined_at: u64,
-    /// It was let in by its devices, and nobody fences it.
+    /// Whether the node has been unfenced and is not being fenced.
     pub usable: bool,
-    /// The methods by which it can be fenced, by their names in cluster.conf.
+    /// The names of the node's fence methods in cluster.conf.
     pub methods: Vec<String>,
-    /// Devices have to let it in before it may be used (`unfence`).
+    /// Whether the node has `unfence` devices that must admit it before it is used.
     pub unfence: bool,
-    /// Its addresses, and whether this node reaches it there.
+    /// The node's addresses, and whether this node reaches it at each.
     pub paths: Vec<Path>,
 }
 
-/// An address of a node.
+/// One address of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Path {
-    /// Where.
+    /// The IP address.
     pub address: IpAddr,
-    /// Datagrams pass in both directions. Always so at this node itself.
+    /// Whether datagrams pass in both directions. Always true for the local node.
     pub works: bool,
-    /// The round trip, microseconds.
+    /// The round-trip time in microseconds.
     pub round_trip_us: Option<u64>,
 }
 
-/// How long the survivors need after a node died; see [`crate::Budget`].
+/// How long the survivors need after a node has died. See [`crate::Budget`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverBudget {
-    /// Until its silence counts as death.
+    /// The time until the silent node is declared dead.
     pub detection_ms: u64,
-    /// Until there is a view without it.
+    /// The time until there is a view without the node.
     pub agreement_ms: u64,
-    /// Until fencing begins.
+    /// The delay before fencing begins.
     pub post_fail_delay_ms: u64,
 }
 
@@ -232,24 +236,24 @@ impl From<crate::Budget> for FailoverBudget {
     }
 }
 
-/// How far a drill is.
+/// The progress of a fence drill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrillProgress {
-    /// Devices that answered, or did not in time.
+    /// The number of checks that have finished or timed out.
     pub done: usize,
-    /// All that are asked.
+    /// The total number of checks.
     pub total: usize,
 }
 
 /// Fencing as this node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FenceDomain {
-    /// Members of the group `fence`, by id.
+    /// The members of the group `fence`, sorted by ID.
     pub members: Vec<NodeId>,
-    /// This side may fence: the view is quorate.
+    /// Whether the view is quorate, so that this partition may fence.
     pub quorate: bool,
-    /// Whom somebody still has to make harmless.
+    /// The nodes that still have to be fenced.
     pub victims: Vec<Victim>,
-    /// What was done, the latest last, bounded.
+    /// The bounded fence history, oldest first.
     pub history: Vec<Record>,
 }

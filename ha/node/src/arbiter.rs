@@ -1,31 +1,32 @@
-//! Quorum as the judge of views; and fence races, which two nodes have.
+//! Judges views by quorum, and arbitrates the fence races of two-node clusters.
 //!
-//! Of two nodes neither is a majority. When they lose each other, both may try to fence the other one, and the one that has
-//! done so is quorate. Where they meet again before a device was asked, nothing has happened, and both go on as they were.
-//! After that one of them may be turned off at any time. So who was in a *fence race* travels with what the judges know, and both
-//! agree on who gives up: the one that is proven harmless, else the one whose fencing alone was begun, else the higher one.
+//! Neither of two nodes is a majority. When they lose contact, each may try to fence the other, and the one that succeeds is
+//! quorate. If they reconnect before a device has been run, both continue as before. After that point, one of them may be powered
+//! off at any time. The judges' state therefore records who was in a *fence race*, and both nodes agree on which one discards its
+//! state: the one that is proven fenced, or else the only one against which fencing was started, or else the one with the higher
+//! ID.
 //!
-//! A node that *starts* alone has such a fence race, too ([`crate::start`]): the other one may be there, and quorate.
+//! A node that *starts* alone also enters a fence race ([`crate::start`]), because its peer may be running and quorate.
 //!
-//! *The quorum device* votes where its holder takes part: each participant of a view says itself whether it holds the device, at
-//! the moment at which it promises to take part. At any time one node at most holds it, by a lease ([`crate::Node::set_device`]).
-//! A view that has quorum by the device alone ends before another side can have it:
+//! *The quorum device* votes in the view that its holder takes part in. Each participant reports whether it holds the device at
+//! the moment when it promises. At most one node holds the device at a time, through a lease ([`crate::Node::set_device`]). A
+//! view that is quorate only through the device ends before another partition can get the device:
 //!
-//! 1. The holder lets go, or its lease ends, by its own clock, before it does anything else. It stops in the view at once, and in
-//!    a round that counts on its word ([`ha_membership::Membership::forfeit`]). So nothing is agreed on in that view any more:
-//!    every message needs all members.
-//! 2. The other members stop as soon as they hear that from the holder, or lose their links to it (where it was the holder that
-//!    was lost, too); a view that is agreed on at that time ends where it begins. [`crate::Timing::handover`] is the longest time
-//!    for that, whoever begins the next round, and when.
-//! 3. Whoever takes the device over waits until the lease is over by every clock, and then for that time, before it says that
-//!    it holds the device (ha_quorum::disk).
+//! 1. The holder releases the device, or its lease expires on its own clock, before it does anything else. It immediately stops
+//!    in the view, and in any round that relies on its promise ([`ha_membership::Membership::forfeit`]). Nothing more is agreed
+//!    in that view, because every message needs all members.
+//! 2. The other members stop as soon as the holder tells them, or when they lose their links to it, which also covers a failed
+//!    holder. A view that is being agreed on at that time ends as soon as it begins. [`crate::Timing::handover`] bounds this
+//!    time, regardless of which node starts the next round, and when.
+//! 3. The next holder waits until the lease has expired on every clock, and then for the handover time, before it claims the
+//!    device (`ha_quorum::disk`).
 //!
-//! The device is a voter like the nodes: what its holder stores for a view that needs the device, the device has to remember
-//! before the holder answers ([`crate::Output::Remember`]), and each new holder starts from that ([`crate::Node::recall`]). So the
-//! next side knows the last epoch, whose votes count, and that its own state is old.
+//! The device is a voter like the nodes. Whatever the holder stores for a view that needs the device, the device must persist
+//! before the holder replies ([`crate::Output::Remember`]), and each new holder starts from that state ([`crate::Node::recall`]).
+//! The next partition therefore knows the last epoch, whose votes count, and that its own state is stale.
 //!
-//! *The versions of cluster.conf* that were given out travel in the same way ([`Taken`]): a side may go on that never got the last
-//! text, and must not give its number to another one.
+//! *The versions of cluster.conf* that have been issued are propagated in the same way ([`Taken`]). A partition that never
+//! received the latest text may continue, and must not reuse its version number.
 
 use base::NodeId;
 use ha_membership::{Case, Judge, Standing, Verdict, View};
@@ -34,28 +35,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::configuration::{Configuration, Taken};
 
-/// Version of what a judge's knowledge looks like in bytes. Nodes send it to each other, so that another one has to be agreed on by
-/// all of them first.
+/// The format version of a judge's encoded state. Nodes exchange that state, so all of them must agree before a new format is
+/// used.
 pub const KNOWLEDGE_FORMAT: u32 = 1;
 
-/// One of two nodes went on alone to fence the other one.
+/// A fence race: one of two nodes has continued alone to fence the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Race {
     by: NodeId,
-    /// A device was asked.
+    /// Whether a fence device has been run.
     begun: bool,
-    /// It has done so.
+    /// Whether the peer has been fenced.
     won: bool,
 }
 
-/// What a judge knows.
+/// The state of a judge.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Knowledge {
     quorum: Vec<u8>,
     races: Vec<Race>,
-    /// Who holds the quorum device: of a participant its own word, for a view what follows from all.
+    /// The holder of the quorum device. A participant reports only itself, and a view's state has the result from all
+    /// participants.
     device: Option<NodeId>,
-    /// A view that would not have quorum without it.
+    /// Whether the view would not be quorate without the device.
     needed: bool,
     taken: Taken,
 }
@@ -67,52 +69,52 @@ fn decode(bytes: &[u8]) -> Knowledge {
     }
 }
 
-/// Whether stored knowledge is there as it was written, or there never was any.
+/// Whether `stored` is an intact encoded judge state, or is empty.
 pub fn is_knowledge(stored: &[u8]) -> bool {
     let whole = |k: &Knowledge| k.quorum.is_empty() || ha_quorum::is_whole(&k.quorum);
     stored.is_empty() || matches!(postcard::take_from_bytes(stored), Ok((knowledge, [])) if whole(&knowledge))
 }
 
 fn encode(knowledge: &Knowledge) -> Vec<u8> {
-    // Serializing owned data into a vector has nothing that could fail.
+    // Serializing owned data into a vector cannot fail.
     postcard::to_stdvec(knowledge).unwrap_or_default()
 }
 
-/// What a judge knows, without the older half of what may have been; none where there is no such half.
+/// Returns the judge's state without the older half of its unconfirmed history, or `None` if there is nothing to drop.
 pub(crate) fn shorter(knowledge: &[u8]) -> Option<Vec<u8>> {
     let knowledge = decode(knowledge);
     let quorum = ha_quorum::shorter(&knowledge.quorum)?;
     Some(encode(&Knowledge { quorum, ..knowledge }))
 }
 
-/// See the module.
+/// The judge that combines quorum, fence races and the quorum device.
 #[derive(Debug)]
 pub(crate) struct Arbiter {
     me: NodeId,
     pub quorum: Quorum,
-    /// This node's own fence race; it ends with the next quorate view in which nobody has to give up for it.
+    /// This node's own fence race. It ends with the next quorate view in which no member has to discard its state because of it.
     race: Option<Race>,
-    /// The present view has no other member.
+    /// Whether the current view has no other member.
     alone: bool,
-    /// The view that was judged last may fence, and do nothing else.
+    /// Whether the last judged view may fence but do nothing else.
     may_fence: bool,
-    /// This node has been in no quorate view since it started, or gave its state up.
+    /// Whether this node has not been in a quorate view since it started or discarded its state.
     begins: bool,
-    /// What was judged last stands on the end of all others.
+    /// Whether the last verdict relies on all other nodes being fenced.
     outlives: bool,
-    /// Fence races of all participants of the view that may come to be.
+    /// The fence races of all participants in the pending view.
     offered: Vec<Race>,
-    /// Who gives up in the present view.
+    /// The member that must discard its state in the current view.
     loser: Option<NodeId>,
-    /// This node holds the quorum device.
+    /// Whether this node holds the quorum device.
     pub holds: bool,
-    /// Who holds it in the view that may come to be, and in the present one.
+    /// The device's holder in the pending view and in the current view.
     device: (Option<NodeId>, Option<NodeId>),
-    /// The view that may come to be needs it.
+    /// Whether the pending view needs the device.
     needed: bool,
-    /// What every judge of a view said, and what this node goes by.
+    /// The highest cluster.conf version among those that the views' judges reported and the one that this node uses.
     pub taken: Taken,
-    /// What this node may say yes to, or did without knowing the end.
+    /// The highest cluster.conf version that this node may vote for, or has voted for without knowing the outcome.
     open: Taken,
 }
 
@@ -138,52 +140,53 @@ impl Arbiter {
         }
     }
 
-    /// What this node knows of cluster.conf now.
+    /// Records the cluster.conf versions that this node currently knows of.
     pub fn note(&mut self, configuration: &Configuration) {
         self.taken = self.taken.and(configuration.valid());
         self.open = configuration.open();
     }
 
-    /// Takes over what the quorum device remembers.
+    /// Adopts the state that the quorum device has stored.
     pub fn recall(&mut self, knowledge: &[u8]) {
         let Knowledge { quorum, taken, .. } = decode(knowledge);
         self.quorum.recall(&quorum);
         self.taken = self.taken.and(taken);
     }
 
-    /// The view that may come to be needs this node's hold of the quorum device.
+    /// Whether the pending view relies on this node holding the quorum device.
     pub fn is_counted_on(&self) -> bool {
         self.needed && self.device.0 == Some(self.me)
     }
 
-    /// Whose side has the votes of the quorum device, where that is the present view.
+    /// Returns the holder of the quorum device, if the current view has the device's votes.
     pub fn holder(&self) -> Option<NodeId> {
         self.device.1
     }
 
-    /// This node is alone, not quorate, and fences the other one to be.
+    /// Whether this node is alone and inquorate, and is fencing its peer to gain quorum.
     pub fn is_in_race(&self) -> bool {
         self.alone && self.race.is_some()
     }
 
-    /// It is so at its start: what it had with the other one, it has no more.
+    /// Whether this node is starting afresh, without any state that it shared with its peer.
     pub fn begins(&self) -> bool {
         self.begins
     }
 
-    /// The member of the present view that takes part in nothing until it gave its state up, though membership lets it.
+    /// Returns the member of the current view that lost a fence race. Although membership admits it, it takes part in nothing
+    /// until it has discarded its state.
     pub fn loser(&self) -> Option<NodeId> {
         self.loser
     }
 
-    /// A fence device is asked to turn somebody off.
+    /// Records that a fence device is being told to turn off `node`.
     pub fn asked(&mut self, node: NodeId) {
         if let Some(race) = self.race.as_mut().filter(|_| node != self.me) {
             race.begun = true;
         }
     }
 
-    /// The node is proven to do nothing any more. True where quorum is to be judged again.
+    /// Records that `node` is proven fenced. Returns true if quorum must be judged again.
     pub fn fenced(&mut self, node: NodeId) -> bool {
         if let Some(race) = self.race.as_mut().filter(|_| node != self.me) {
             race.won = true;
@@ -191,7 +194,7 @@ impl Arbiter {
         self.quorum.fenced(node)
     }
 
-    /// Who of the members gives up, by the fence races that were brought into the view.
+    /// Picks the member that must discard its state, from the fence races that participants brought into the view.
     fn decide(&self, view: &View) -> Option<NodeId> {
         let begun = self.offered.iter().filter(|f| f.begun || f.won);
         let winner = begun.max_by_key(|f| (f.won, std::cmp::Reverse(f.by)))?;
@@ -217,7 +220,7 @@ impl Judge for Arbiter {
         let needed = ruling.quorate && device.is_some() && !judged(false).quorate;
         (self.may_fence, self.begins) = (ruling.may_fence && !ruling.quorate, !case.continues);
         self.outlives = ruling.outlives;
-        // Of each only its own word counts, and a restarted one's does not.
+        // Count only each participant's report of its own race, so a restarted node's race does not count.
         let own = |(id, k): &(NodeId, Knowledge)| k.races.iter().copied().find(|f| f.by == *id);
         let races = all.iter().filter_map(own).collect();
         let taken = all.iter().fold(Taken::default(), |taken, (_, k)| taken.and(k.taken));
@@ -240,7 +243,7 @@ impl Judge for Arbiter {
         self.offered.clear();
         self.alone = view.id.proposer == self.me.0 && members == [self.me];
         if view.quorate {
-            // The loser may never have installed this view: it is one until it is back without its state.
+            // The loser may never have installed this view, so it remains the loser until it has rejoined without state.
             self.race = self.race.filter(|_| self.loser.is_some_and(|loser| loser != self.me));
         } else if self.alone && self.may_fence && self.race.is_none() {
             self.race = Some(Race { by: self.me, begun: false, won: false });
@@ -279,7 +282,7 @@ mod tests {
             older.judge(&Case { members: &members, left_cleanly: &[], known: &known, continues: true });
         older.learn(&verdict.knowledge);
         assert!(!older.taken.allows(other) && older.taken == newer.taken);
-        // It is stored before the node answers, and there after a restart; also in the quorum device.
+        // The version is stored before the node replies, so it survives a restart. The quorum device stores it too.
         let stored = older.knowledge();
         assert_eq!(Arbiter::new(NodeId(2), Rules::default(), &stored).taken, newer.taken);
         let mut next = arbiter(3, 1);
@@ -287,7 +290,7 @@ mod tests {
         assert_eq!(next.taken, newer.taken);
     }
 
-    /// Two of three nodes with a quorum disk went on without the third, as release 0.1 stored it.
+    /// The state that release 0.1 stored after two of three nodes with a quorum disk had continued without the third.
     const STORED: &[u8] = &[
         24, 3, 3, 1, 1, 2, 1, 3, 1, 2, 0, 0, 1, 4, 2, 1, 1, 2, 1, 2, 0, 1, 3, 0, 0, 0, 1, 1, 0, 4, 235, 203,
         91, 80, 144, 40, 38, 164, 218, 90, 5, 60, 91, 205, 190, 63,

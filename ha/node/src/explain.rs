@@ -1,4 +1,5 @@
-//! `cluster.explain`: why there is quorum or not, why a node was fenced or not, and what its death would mean.
+//! Implements `cluster.explain`: why there is or is not quorum, why a node was or was not fenced, and what its failure would
+//! mean.
 
 use base::NodeId;
 
@@ -8,7 +9,7 @@ fn name(node: &Node, id: NodeId) -> String {
     node.conf().node(id).map_or_else(|| format!("node {id}"), |n| n.name.clone())
 }
 
-/// A sentence each: about the quorum, or about a node as well.
+/// Explains the quorum, and the node `about` if given, as a list of sentences.
 pub fn explain(cx: &Cx<'_>, node: &Node, about: Option<NodeId>) -> Vec<String> {
     let quorum = node.quorum();
     let state = if quorum.quorate { "There is quorum" } else { "There is no quorum" };
@@ -30,7 +31,7 @@ pub fn explain(cx: &Cx<'_>, node: &Node, about: Option<NodeId>) -> Vec<String> {
     said
 }
 
-/// What keeps a configured node out of the view.
+/// Explains what keeps a configured node out of the view.
 fn why_not_here(node: &Node, id: NodeId) -> Option<String> {
     let member = node.view().and_then(|v| v.member(id));
     let who = name(node, id);
@@ -61,7 +62,7 @@ fn why_not_here(node: &Node, id: NodeId) -> Option<String> {
     })
 }
 
-/// Votes that would be enough, and who has some.
+/// Explains how many votes are missing and where they could come from.
 fn what_brings_quorum(node: &Node) -> Option<String> {
     let quorum = node.quorum();
     let missing = quorum.quorum.checked_sub(quorum.total).filter(|&n| n > 0 && !quorum.quorate)?;
@@ -79,7 +80,7 @@ fn what_brings_quorum(node: &Node) -> Option<String> {
     Some(format!("Votes that are missing: {missing}. They can come from {}.", away.join(", ")))
 }
 
-/// What the others could do if that member died now.
+/// Explains what the other members could do if this one died now.
 fn if_it_died(node: &Node, id: NodeId) -> Option<String> {
     let (conf, quorum) = (node.conf(), node.quorum());
     let name = &conf.node(id)?.name;
@@ -94,7 +95,8 @@ fn if_it_died(node: &Node, id: NodeId) -> Option<String> {
     if !quorum.quorate {
         return Some(format!("If {name} died now, everything would wait as it does already."));
     }
-    // Its own votes go at once, those of the device where it is the holder: until another member has it.
+    // The node's own votes are lost immediately. If it holds the device, so are the device's votes, until another member takes
+    // it.
     let device = quorum.device.unwrap_or(0);
     let later = quorum.total.saturating_sub(conf.node(id)?.votes);
     let rest = if node.device_holder() == Some(id) { later.saturating_sub(device) } else { later };
@@ -116,7 +118,7 @@ fn if_it_died(node: &Node, id: NodeId) -> Option<String> {
     Some(format!("If {name} died now, {what}."))
 }
 
-/// By what the others would make a member harmless.
+/// Explains how the other members would fence this one.
 fn who_would_fence(node: &Node, id: NodeId) -> Option<String> {
     let known = node.conf().node(id)?;
     node.view().filter(|v| v.quorate && v.active().any(|m| m == id) && v.active().count() > 1)?;

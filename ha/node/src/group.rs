@@ -1,4 +1,4 @@
-//! A node's part in a named group: what the lock manager, services and replicas stand on.
+//! A node's membership in named groups, on which the lock manager, services and replicas are built.
 //!
 //! ```text
 //!   Node::join ──▶ Members, Active ──▶ Node::send ──▶ Message: on every member at the same place of one order
@@ -7,141 +7,147 @@
 //!                     └── somebody is gone ──▶ Members ─ ─ ─ ─ ─▶ Harmless: what it had may be taken over
 //! ```
 //!
-//! All members hear the same [`News::Members`], [`News::Harmless`] and [`News::Message`] in the same order, from their coming on. So a
-//! state that changes by these alone is the same everywhere, and nobody has to ask who decides. Who comes later is given that state by a
-//! message of those who have it. `tests/group.rs` has a lock for three nodes that is made of this, and outlives the node that holds it.
+//! From the time they join, all members receive the same [`News::Members`], [`News::Harmless`] and [`News::Message`] events in
+//! the same order. A state that changes only through these events is therefore the same everywhere, and needs no leader. A member
+//! that joins later gets that state in a message from the existing members. `tests/group.rs` builds a three-node lock in this
+//! way, which survives the failure of its holder.
 //!
-//! *When a node may act* (write to shared storage, grant a lock, answer a client): from [`News::Active`] to [`News::Suspended`], and
-//! each time only until [`crate::Node::acts_until`]. That counts from the last sign of life that every other member is known to have
-//! heard, and is over before one of them can count this node as dead. So it also holds for a node that was paused, and for one that
-//! hears the others and is not heard. One that is heard, and left out of a view all the same, stops when it hears of that view; no device is
-//! asked to fence it before its silence would have counted as death.
+//! *The lease.* A node may act (write to shared storage, grant a lock, reply to a client) from [`News::Active`] to
+//! [`News::Suspended`], and at any moment only until [`crate::Node::acts_until`]. This lease runs from the last heartbeat that
+//! every other member is known to have received, and expires before any of them can declare the node dead. It therefore also
+//! covers a node that was paused, and one that receives but cannot send. A node that is heard but is still left out of a view
+//! stops when it learns of that view. No device fences it before its silence would have timed out.
 //!
-//! *When another one's part may be taken over:* at [`News::Harmless`], never before. One that is gone may still write. It follows at once for
-//! a member that left by its own wish, and after fencing for one that was lost. It names a life, and comes for the same lives on all members,
-//! whether they were in the group or not: fencing's agreed state says which. [`Members::feared`] has those for which it is still to come.
+//! *Takeover.* Another node's resources may be taken over at [`News::Harmless`], never earlier, because a departed node may still
+//! write. The event follows immediately if the member left voluntarily, and after fencing if it was lost. It names an
+//! incarnation, and all members receive it for the same incarnations, whether or not those were in the group, because the agreed
+//! fencing state determines them. [`Members::feared`] lists the incarnations for which it is still pending.
 //!
-//! *Who is a member:* a node that its devices let in, whose lives before are harmless. Until then [`crate::Node::join`] waits, and what it
-//! sends. At a cluster's start that is once every node that is missing was fenced: it may still run from before.
+//! *Admission.* A node becomes a member once it has been unfenced and its earlier incarnations are fenced. Until then,
+//! [`crate::Node::join`] and the node's messages wait. At cluster startup, every missing node must be fenced first, because it
+//! may still be running from before.
 //!
-//! *The end:* a node that leaves the cluster says [`News::Ended`], and waits until the users of its groups have given up what they hold
-//! and parted; only then the others hear that it is harmless. Until then they may act and send as before, to flush and to hand over.
+//! *Leaving.* A node that leaves the cluster emits [`News::Ended`], and waits until the users of its groups have released their
+//! resources and left. Only then do the other nodes learn that they may take over. Until then, the users may still act and send,
+//! so that they can flush and hand over.
 //!
-//! *Messages* go through every node of the view, whatever groups it is in. Each begins with the version of its form ([`VERSION`]).
-//! A node of a release before groups stores and passes on what it is sent, as it always did, and is a member of none: the groups of
-//! the others work as if it were not there, and nothing of theirs can move to it. A message in a version that is not known here is
-//! delivered to nobody; a later release may send such once all members have said that they know it.
+//! *Messages* pass through every node of the view, whichever groups it is in. Each starts with its format version ([`VERSION`]).
+//! A node from a release without groups stores and forwards them as it always did, but is a member of no group. The other nodes'
+//! groups work as if it were absent, and none of their resources can move to it. A message with an unknown version is not
+//! delivered. A later release may send such messages once all members have announced support for them.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use base::{Epoch, Life, NODES_MAX, NodeId};
 use bytes::Bytes;
 
-/// Version of the form of a message: this byte, and then what the sender gave.
+/// The message format version. A message consists of this byte followed by the sender's payload.
 pub const VERSION: u8 = 1;
-/// Groups of one node.
+/// The maximum number of groups on one node.
 pub const GROUPS_MAX: usize = 64;
-/// Bytes of one message.
+/// The maximum size of a message.
 pub const MESSAGE_BYTES_MAX: usize = 128 * 1024;
-/// Bytes of a node's messages that are not delivered yet, over all of its groups.
+/// The maximum total size of a node's undelivered messages, across all its groups.
 pub const FLIGHT_BYTES_MAX: usize = 512 * 1024;
-/// Their number: fencing and cluster.conf have room beside them.
+/// The maximum number of those messages, which leaves capacity for fencing and cluster.conf.
 pub const FLIGHT_MAX: usize = ha_membership::PENDING_MAX / 2;
-// All nodes may send to all at the same moment, and the links have to hold it.
+// All nodes may send to all others at the same moment, and the link queues must hold that.
 const _: () = assert!(FLIGHT_BYTES_MAX * NODES_MAX * 2 <= ha_link::QUEUE_BYTES_MAX);
 
-/// What a member of a group hears, in order.
+/// An event that a group member receives. Events arrive in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum News {
-    /// The group has other members.
+    /// The group's membership has changed.
     Members(Members),
-    /// Somebody said something to the group, this node included.
+    /// A member, which may be this node, has sent a message to the group.
     Message {
-        /// Who.
+        /// The sender.
         from: NodeId,
-        /// What.
+        /// The payload.
         bytes: Bytes,
     },
-    /// This life of a node, and all before it, can do nothing any more with what it had: that may be taken over.
+    /// This incarnation of a node and all earlier ones can no longer use their resources, which may now be taken over.
     Harmless(Life),
-    /// This node may act. Comes again with each quorate view.
+    /// This node may act. The event is repeated for each quorate view.
     Active {
-        /// As it names itself to storage.
+        /// The incarnation that this node presents to storage.
         life: Life,
         /// The epoch of the view.
         epoch: Epoch,
     },
-    /// It may not, until [`News::Active`]. What it holds stays its own.
+    /// This node must not act until the next [`News::Active`]. It keeps the resources that it holds.
     Suspended,
-    /// Others may take over what this node has. It does nothing with it from here on, gives it up, says so ([`crate::Node::released`]), and is a member again then,
-    /// without it.
+    /// Other nodes may take over this node's resources. The member must stop using them immediately, release them, and confirm
+    /// that ([`crate::Node::released`]). It then rejoins without them.
     Evicted {
-        /// In words.
+        /// A human-readable reason.
         why: String,
     },
-    /// There is no news any more. Whatever is still held has to be given up, and then the group ([`crate::Node::part`]): this node leaves
-    /// the cluster after that. Who was not evicted may still send, and act, each time until [`crate::Node::acts_until`].
+    /// The last event. The member must release whatever it still holds and then leave the group ([`crate::Node::part`]), after
+    /// which this node leaves the cluster. A member that was not evicted may still send, and may act until
+    /// [`crate::Node::acts_until`].
     Ended {
-        /// In words.
+        /// A human-readable reason.
         why: String,
     },
 }
 
-/// Who is in a group.
+/// A group's membership after a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
-    /// Where in the one order, the same on all members. Each time that somebody joins has a place of its own: who answers a newcomer
-    /// names it, so that an answer to an earlier join of the same node is not taken for this one's.
+    /// The position in the total order, which is the same on all members. Each join has its own position. A reply to a joining
+    /// node names it, so that a reply to an earlier join of the same node is not mistaken for the current one.
     pub place: u64,
-    /// All of them, by id.
+    /// All members, sorted by ID.
     pub all: Vec<NodeId>,
-    /// Who came, and in which life, without anything of before.
+    /// The incarnations that joined, without any earlier state.
     pub joined: Vec<Life>,
-    /// Who is gone, and may still act: [`News::Harmless`] follows.
+    /// The nodes that left and may still act. [`News::Harmless`] follows for each.
     pub left: Vec<NodeId>,
-    /// Up to which life nodes may still act that were lost or are being fenced, members or not: [`News::Harmless`] follows for each.
+    /// For each node that was lost or is being fenced, whether or not it was a member, the last incarnation that may still act.
+    /// [`News::Harmless`] follows for each.
     pub feared: Vec<Life>,
 }
 
-/// Why a node does not become a member.
+/// Why a node cannot join a group.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
-    /// Empty, too long, or one that the node itself uses.
+    /// The name is empty, too long, or reserved by the node itself.
     #[error("{0:?} cannot be the name of a group: 1 to {max} bytes, and not one of the node's own", max = ha_membership::GROUP_BYTES_MAX)]
     Name(String),
-    /// It is one, or its last membership is just about to end.
+    /// The node is already a member, or its previous membership has not ended yet.
     #[error("this node is in group {0} already")]
     Joined(String),
-    /// [`GROUPS_MAX`]
+    /// The node is already in [`GROUPS_MAX`] groups.
     #[error("this node is in {GROUPS_MAX} groups already")]
     TooMany,
-    /// It would only be told to give up what it has.
+    /// The node is leaving the cluster, so the new member would only be told to release its resources.
     #[error("this node is leaving the cluster")]
     Leaving,
 }
 
-/// Why a message was not taken.
+/// Why a message was not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
-    /// Try again when something was delivered.
+    /// Too many messages are in flight. Retry after one has been delivered.
     #[error("too many messages of this node are not delivered yet")]
     Full,
-    /// Longer than a message may be.
+    /// The message exceeds the maximum size.
     #[error("a message of {0} bytes is longer than {MESSAGE_BYTES_MAX}")]
     TooLong(usize),
-    /// It is no member, or was evicted.
+    /// The node is not a member, or was evicted.
     #[error("this node is not in the group")]
     NoMember,
-    /// It may still be sent.
+    /// The request timed out, but the message may still be sent.
     #[error("the cluster's thread did not answer in time; the message may still be sent")]
     Late,
 }
 
-/// What fencing knows of nodes, at the same place of the order on all members.
+/// The agreed fencing state, which is the same on all members at the same position in the total order.
 pub(crate) trait Fencing {
-    /// The present life of a member, where it is known and not over.
+    /// Returns a member's current incarnation, if it is known and has not ended.
     fn alive(&self, node: NodeId) -> Option<Life>;
-    /// Whose lives may still do harm, and up to which one.
+    /// Returns the nodes that may still cause damage, each with the last such incarnation.
     fn feared(&self) -> BTreeMap<NodeId, Life>;
 }
 
@@ -155,7 +161,7 @@ impl Fencing for ha_fence::Fence {
     }
 }
 
-/// What membership is to be told of a group.
+/// A pending group operation for the membership layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Wish {
     Join,
@@ -165,40 +171,40 @@ pub(crate) enum Wish {
 
 #[derive(Debug, Default)]
 struct Group {
-    /// Who is in it, and in which life.
+    /// The members and their incarnations.
     members: BTreeMap<NodeId, Life>,
-    /// It was told that it may act: since when its life is there, and in which view.
+    /// Set once the user has been told that it may act: the epoch at which this incarnation joined, and the view's epoch.
     active: Option<(Epoch, Epoch)>,
-    /// It was evicted, and has not given up yet what it had.
+    /// Whether the user was evicted and has not released its resources yet.
     holds: bool,
-    /// It was told of its end.
+    /// Whether the user has been told that the group has ended.
     ended: bool,
-    /// Its user is gone: it ends once the others know.
+    /// Whether the user has left. The entry is removed once the other members know.
     parts: bool,
 }
 
-/// All groups of a node that somebody uses by [`crate::Node::join`].
+/// All groups that have been joined through [`crate::Node::join`] on this node.
 #[derive(Debug)]
 pub(crate) struct Groups {
     me: NodeId,
     all: BTreeMap<String, Group>,
-    /// In the order in which it was wished for.
+    /// The pending operations, in request order.
     wishes: VecDeque<(String, Wish)>,
-    /// Whose lives may still do harm, as all members know.
+    /// The incarnations that may still cause damage, as all members have agreed.
     feared: BTreeMap<NodeId, Life>,
-    /// Messages of this node that are not delivered, and their bytes.
+    /// The number and total size of this node's undelivered messages.
     flight: (usize, usize),
     news: Vec<(String, News)>,
 }
 
 impl Groups {
-    /// None yet.
+    /// Creates an empty set of groups.
     pub fn new(me: NodeId) -> Self {
         let (all, wishes, feared, news) = Default::default();
         Groups { me, all, wishes, feared, flight: (0, 0), news }
     }
 
-    /// Another group; its news follow.
+    /// Joins a group. Its events follow.
     pub fn join(&mut self, group: &str) -> Result<(), JoinError> {
         if group.is_empty() || group.len() > ha_membership::GROUP_BYTES_MAX {
             return Err(JoinError::Name(group.to_owned()));
@@ -214,23 +220,23 @@ impl Groups {
         Ok(())
     }
 
-    /// Nobody uses any.
+    /// Whether no group is in use.
     pub fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
-    /// Names of those that somebody uses.
+    /// Returns the names of the groups that have a user.
     pub fn used(&self) -> impl Iterator<Item = &str> {
         self.all.iter().filter(|(_, g)| !g.parts).map(|(name, _)| name.as_str())
     }
 
-    /// Its user is gone.
+    /// Leaves a group because its user has gone.
     pub fn part(&mut self, group: &str) {
         let Some(known) = self.all.get_mut(group).filter(|g| !g.parts) else { return };
         (known.parts, known.holds) = (true, false);
         let waits = |(name, wish): &(String, Wish)| name == group && *wish == Wish::Join;
         if self.wishes.iter().any(waits) {
-            // Nobody heard of it.
+            // The join was never announced.
             self.forget_wishes(group);
             self.all.remove(group);
         } else {
@@ -250,23 +256,23 @@ impl Groups {
         });
     }
 
-    /// The next thing that membership is to be told. Who is not `admitted` yet joins no group.
+    /// Returns the next operation for the membership layer. A node that is not `admitted` yet joins no group.
     pub fn wish(&mut self, admitted: bool) -> Option<(String, Wish)> {
         let waits = self.wishes.front().is_none_or(|(_, wish)| !admitted && *wish == Wish::Join);
         if waits { None } else { self.wishes.pop_front() }
     }
 
-    /// Membership has no room for it yet.
+    /// Requeues an operation that the membership layer has no capacity for yet.
     pub fn wait(&mut self, wish: (String, Wish)) {
         self.wishes.push_front(wish);
     }
 
-    /// There is nothing to tell.
+    /// Whether no operation is pending.
     pub fn is_told(&self) -> bool {
         self.wishes.is_empty()
     }
 
-    /// Takes a message, in the form in which it goes.
+    /// Queues a message in its wire format.
     pub fn send(&mut self, group: &str, message: &[u8]) -> Result<(), SendError> {
         if self.all.get(group).is_none_or(|g| g.parts || g.holds) {
             return Err(SendError::NoMember);
@@ -283,7 +289,7 @@ impl Groups {
         Ok(())
     }
 
-    /// A message came. False: its version is not known here.
+    /// Handles a delivered message. Returns false if its version is unknown.
     pub fn delivered(&mut self, group: &str, from: NodeId, bytes: Vec<u8>) -> bool {
         if from == self.me {
             let (count, waiting) = self.flight;
@@ -298,7 +304,7 @@ impl Groups {
         known
     }
 
-    /// Membership has other members of a group.
+    /// Handles a group membership change from the membership layer.
     pub fn changed(
         &mut self,
         fencing: &impl Fencing,
@@ -313,19 +319,19 @@ impl Groups {
             return;
         }
         let left: Vec<Life> = gone.iter().filter_map(|id| known.members.remove(id)).collect();
-        // Who comes hears of all who are there.
+        // A joining node learns of all existing members.
         let new = if joined.contains(&self.me) { all } else { joined };
         known.members.extend(new.iter().filter_map(|&id| Some((id, fencing.alive(id)?))));
         let joined = joined.iter().filter_map(|id| known.members.get(id).cloned()).collect();
         known.tell((self.me, group, place), (joined, left), (&[], &self.feared), &mut self.news);
     }
 
-    /// What fencing knows may have changed.
+    /// Handles a possible change in the fencing state.
     pub fn fenced(&mut self, fencing: &impl Fencing, place: u64) {
         let before = std::mem::replace(&mut self.feared, fencing.feared());
         let over: Vec<Life> = before.into_values().filter(|l| !self.feared.contains_key(&l.node)).collect();
         for (name, group) in &mut self.all {
-            // Its node may be there yet: it gives up what it had, and storage refuses it.
+            // A fenced member's node may still be in the view. It is discarding its state, and storage refuses it.
             let stays = |life: &Life| fencing.alive(life.node).as_ref() == Some(life);
             let left: Vec<Life> = group.members.values().filter(|life| !stays(life)).cloned().collect();
             group.members.retain(|_, life| !left.contains(life));
@@ -333,7 +339,8 @@ impl Groups {
         }
     }
 
-    /// Whether the node may act now: since when its life is there, and in which view.
+    /// Tells the groups whether the node may act. If it may, `now` holds the epoch at which its incarnation joined and the view's
+    /// epoch.
     pub fn act(&mut self, now: Option<(Epoch, Epoch)>, life: impl Fn() -> Life) {
         for (name, group) in &mut self.all {
             let now = now.filter(|_| group.hears(self.me) && !group.holds);
@@ -348,7 +355,7 @@ impl Groups {
         }
     }
 
-    /// Others may take over what this node has.
+    /// Tells the groups that other nodes may take over this node's resources.
     pub fn evict(&mut self, why: &str) {
         for (name, group) in self.all.iter_mut().filter(|(_, g)| !g.parts) {
             (group.holds, group.active) = (true, None);
@@ -358,17 +365,17 @@ impl Groups {
         }
     }
 
-    /// The user of a group gave up what it had.
+    /// Records that a group's user has released its resources.
     pub fn release(&mut self, group: &str) {
         self.all.get_mut(group).into_iter().for_each(|g| g.holds = false);
     }
 
-    /// Somebody has not done so yet.
+    /// Whether any evicted user has not released its resources yet.
     pub fn hold(&self) -> bool {
         self.all.values().any(|g| g.holds)
     }
 
-    /// The node comes back without anything: what was on its way is lost, and who wanted to go is out.
+    /// Prepares to rejoin without state. Undelivered messages are lost, and groups that were being left are dropped.
     pub fn reset(&mut self) {
         self.flight = (0, 0);
         self.feared.clear();
@@ -379,7 +386,7 @@ impl Groups {
         self.wishes = self.all.keys().map(|name| (name.clone(), Wish::Join)).collect();
     }
 
-    /// The node is about to leave the cluster: users give up what they hold, and part.
+    /// Tells the users to release their resources and leave, because the node is about to leave the cluster.
     pub fn end(&mut self, why: &str) {
         for (name, group) in self.all.iter_mut().filter(|(_, g)| !(g.parts || g.ended)) {
             (group.ended, group.active) = (true, None);
@@ -387,19 +394,20 @@ impl Groups {
         }
     }
 
-    /// What is to be told, in order.
+    /// Takes the pending events, in order.
     pub fn take_news(&mut self) -> Vec<(String, News)> {
         std::mem::take(&mut self.news)
     }
 }
 
 impl Group {
-    /// Its user wants to know, and this node is a member.
+    /// Whether the user still wants events, and this node is a member.
     fn hears(&self, me: NodeId) -> bool {
         !(self.parts || self.ended) && self.members.contains_key(&me)
     }
 
-    /// Who came and left, then who is harmless: all of `over`, and of those who left the ones that nobody fears.
+    /// Emits the membership change, followed by `Harmless` for everything in `over` and for each departed member that is not in
+    /// `feared`.
     fn tell(
         &self,
         (me, name, place): (NodeId, &str, u64),
@@ -457,7 +465,7 @@ mod tests {
             Known { alive, ..Known::default() }
         }
 
-        /// It is lost, and may still write.
+        /// Marks the node as lost, so that it may still write.
         fn lose(&mut self, node: NodeId) {
             self.feared.extend(self.alive.remove(&node).map(|life| (node, life)));
         }
@@ -473,7 +481,7 @@ mod tests {
         groups.take_news().into_iter().map(|(_, news)| news).collect()
     }
 
-    /// Node `me` comes to the group last of `all`.
+    /// Joins node `me` to the group as the last member of `all`.
     fn comes(known: &Known, me: NodeId, all: &[NodeId]) -> Groups {
         let mut groups = Groups::new(me);
         groups.fenced(known, PLACE);
@@ -509,7 +517,7 @@ mod tests {
     fn a_life_that_was_fenced_is_out_though_its_node_is_there() {
         let mut known = Known::all();
         let mut old = comes(&known, ME, &[ME, OTHER]);
-        // It is fenced by hand, and runs.
+        // The node is being fenced manually, and is still running.
         known.feared.insert(OTHER, life(OTHER, 1));
         old.fenced(&known, PLACE);
         assert_eq!(news(&mut old), []);
@@ -519,7 +527,7 @@ mod tests {
         assert_eq!(news(&mut old), [members(&[ME], &[], &[OTHER], &[]), News::Harmless(life(OTHER, 1))]);
         old.delivered("g", OTHER, vec![VERSION, 7]);
         assert_eq!(news(&mut old), [], "what it said too late counts for nobody");
-        // Membership has it in the group until its node is back.
+        // The membership layer lists the node in the group until it has rejoined.
         let mut new = Groups::new(THIRD);
         new.join("g").unwrap();
         new.changed(&known, PLACE, "g", &[ME, OTHER, THIRD], (&[THIRD], &[]));

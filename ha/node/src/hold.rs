@@ -1,4 +1,4 @@
-//! The quorum device while this node holds it.
+//! This node's hold on the quorum device.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,38 +8,40 @@ use ha_quorum::disk::MEMORY_BYTES_MAX;
 
 use crate::{Stored, arbiter};
 
-/// See the module.
+/// The lease on the quorum device, and the writes that wait for the device.
 #[derive(Debug, Default)]
 pub(crate) struct Hold {
-    /// Its end; none where this node does not hold the device.
+    /// The lease's expiry, or `None` if this node does not hold the device.
     pub until: Option<Mono>,
-    /// Writes to stable storage that the device is to remember, too, oldest first. One that has not by then is as good as lost.
+    /// The writes to stable storage that the device must also persist, oldest first, each with a deadline. A device that misses
+    /// one counts as lost.
     waiting: VecDeque<(u64, Mono)>,
-    /// The last write that is on stable storage, and the last one that was told on.
+    /// The last write that is on stable storage, and in `told` the last one that was reported as complete.
     stored: u64,
     told: u64,
-    /// The last one that the device remembers.
+    /// The last write that the device has persisted.
     remembered: u64,
 }
 
 impl Hold {
-    /// When it is over, whatever is said until then.
+    /// Returns the time at which the hold ends: the lease's expiry or the oldest write's deadline.
     pub fn end(&self) -> Mono {
         let limit = self.waiting.front().map_or(Mono::NEVER, |first| first.1);
         limit.min(self.until.unwrap_or(Mono::NEVER))
     }
 
-    /// The device is to remember that write within `patience`.
+    /// Records that the device must persist this write within `patience`.
     pub fn wait(&mut self, now: Mono, patience: Duration, number: u64) {
         self.waiting.push_back((number, now + patience));
     }
 
-    /// Whether a write is in all places where it has to be.
+    /// Whether a write has been persisted everywhere that it must be.
     pub fn has(&self, number: u64) -> bool {
         self.stored >= number && (self.until.is_none() || self.remembered >= number)
     }
 
-    /// A write is on stable storage. Says which one may be told of now, with all before.
+    /// Records that a write is on stable storage. Returns the latest write that may now be reported as complete, together with
+    /// all earlier ones.
     pub fn stored(&mut self, number: u64) -> Option<u64> {
         self.stored = self.stored.max(number);
         let last = self.waiting.front().map_or(u64::MAX, |first| first.0 - 1).min(self.stored);
@@ -48,7 +50,7 @@ impl Hold {
         news.then_some(last)
     }
 
-    /// The device remembers a write, and all before.
+    /// Records that the device has persisted a write and all earlier ones.
     pub fn remembered(&mut self, number: u64) -> Option<u64> {
         self.remembered = self.remembered.max(number);
         self.told_of(number)
@@ -61,17 +63,17 @@ impl Hold {
         self.stored(0)
     }
 
-    /// This node does not hold it any more: nothing waits for it.
+    /// Releases the device, so that no write waits for it any more.
     pub fn let_go(&mut self) -> Option<u64> {
         self.until = None;
         self.told_of(u64::MAX)
     }
 }
 
-/// What the device is to remember. It has little room: where views were tried over and over, the oldest are left out.
+/// Encodes the record for the quorum device. Its space is small, so the oldest views are dropped if many were attempted.
 pub(crate) fn memory(mut stored: Stored) -> Vec<u8> {
     loop {
-        // Serializing owned data into a vector has nothing that could fail.
+        // Serializing owned data into a vector cannot fail.
         let bytes = postcard::to_stdvec(&stored).unwrap_or_default();
         let knowledge = (bytes.len() > MEMORY_BYTES_MAX).then(|| arbiter::shorter(&stored.knowledge));
         let Some(knowledge) = knowledge else { return bytes };
@@ -84,7 +86,7 @@ pub(crate) fn memory(mut stored: Stored) -> Vec<u8> {
     }
 }
 
-/// The other way round; none where nothing was remembered.
+/// Decodes the device's record. Returns `None` if there is no valid one.
 pub(crate) fn recalled(memory: &[u8]) -> Option<Stored> {
     match postcard::take_from_bytes::<Stored>(memory) {
         Ok((stored, [])) if stored.is_whole() => Some(stored),

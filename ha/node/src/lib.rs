@@ -1,4 +1,4 @@
-//! A node of a cluster: links, membership, quorum and fencing put together.
+//! A cluster node, which combines links, membership, quorum and fencing.
 //!
 //! ```text
 //!   datagrams ─▶ Links ─▶ Membership ◀─judges─ Quorum
@@ -7,9 +7,10 @@
 //!                            Fence ──runs devices────┘
 //! ```
 //!
-//! [`group`] is what the lock manager, services and replicas use of it. `configuration` keeps cluster.conf the same on all nodes while they run.
+//! [`group`] is the interface for the lock manager, services and replicas. `configuration` keeps cluster.conf the same on all
+//! running nodes.
 //!
-//! [`Node`] is sans-IO, so that tests/sim runs whole clusters of it from one seed; ha/engine runs it on a machine.
+//! [`Node`] is sans-IO, so tests/sim can run whole clusters from one seed. ha/engine runs it on a real host.
 
 pub mod api;
 mod arbiter;

@@ -1,4 +1,4 @@
-//! The machine: what comes in, and how the parts hear of each other.
+//! The node's state machine: its inputs, and the routing of events between its components.
 
 mod configure;
 mod device;
@@ -26,31 +26,31 @@ use crate::tally::Tally;
 use crate::{Cx, Datagram, Event, NodeConfig, Output, Timing, words};
 use member::Lease;
 
-/// The group in which fencing is agreed on.
+/// The group for agreement on fencing.
 const FENCE: &str = "fence";
-/// The one in which cluster.conf is.
+/// The group for agreement on cluster.conf.
 const CONFIGURATION: &str = "configuration";
-/// How long a node that leaves waits for the others' word, and then for what it sent to arrive.
+/// How long a leaving node waits for the others to agree, and then again for its messages to arrive.
 const LEAVE_LIMIT: Duration = Duration::from_secs(5);
 
-/// Where a node is on its way out.
+/// The stages of leaving the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
-    /// It stays.
+    /// The node is not leaving.
     In,
-    /// The users of its groups are to give up what they hold, and part.
+    /// The node waits for the users of its groups to release their resources and leave.
     Parting,
-    /// The others are to agree that its votes do not count any more.
+    /// The node waits for the others to agree that its votes no longer count.
     Resigns(Mono),
-    /// The others are to agree that nobody fences it.
+    /// The node waits for the others to agree that it need not be fenced.
     Asked(Mono),
-    /// It said that it goes; that has to arrive.
+    /// The node has announced that it is leaving, and waits for that message to arrive.
     Going(Mono),
-    /// It is out.
+    /// The node has left.
     Gone,
 }
 
-/// See the crate.
+/// The sans-IO state machine of a cluster node.
 pub struct Node {
     me: NodeId,
     incarnation: Incarnation,
@@ -65,24 +65,24 @@ pub struct Node {
     start: Start,
     fence: Fence,
     configuration: Configuration,
-    /// The write after which this node may agree to the cluster.conf that is offered.
+    /// The write that must complete before this node may vote for the offered cluster.conf.
     keeping: Option<u64>,
-    /// Broadcasts of the node's own groups that are not taken yet.
+    /// The broadcasts for the node's internal groups that the membership layer has not accepted yet.
     said: VecDeque<(&'static str, Vec<u8>)>,
-    /// Members of the view that was told last.
+    /// The members of the last reported view.
     before: Vec<(NodeId, Incarnation)>,
-    /// Whether this node may go on, and why, as it was told last.
+    /// The last reported quorum state and its reason.
     quorate: Option<(bool, String)>,
-    /// It has to give its state up, and takes part in nothing until then.
+    /// Whether the node must discard its state. It takes part in nothing until it has.
     evicted: bool,
-    /// Whoever drives it has not said yet that it did.
+    /// Whether the driver has yet to confirm that the state was discarded.
     holds: bool,
     groups: Groups,
     lease: Option<Lease>,
-    /// The view in which this node was paused for too long.
+    /// The view in which this node was paused beyond its lease.
     lapsed: Option<ViewId>,
     way: Way,
-    /// It had seen no quorate view before this start.
+    /// Whether the node had never seen a quorate view before this start.
     is_new: bool,
     /// Peers that refuse this incarnation, because they have seen a later one.
     refused_by: BTreeSet<NodeId>,
@@ -98,18 +98,18 @@ fn fence_cx(cx: &Cx<'_>) -> ha_fence::Cx {
     ha_fence::Cx { now: cx.now, unix: cx.unix }
 }
 
-/// A group of the node itself.
+/// Whether `group` is one of the node's internal groups.
 fn is_own(group: &str) -> bool {
     group == FENCE || group == CONFIGURATION
 }
 
-/// What cluster.conf says about votes.
+/// Extracts the quorum rules from cluster.conf.
 fn rules(conf: &ClusterConf) -> Rules {
     let cman = conf.cman;
     Rules {
         votes: conf.nodes.iter().map(|n| (n.id, n.votes)).collect(),
         device: conf.device_votes().unwrap_or(0),
-        // Fewer than there are would make two sides quorate; `two_node` comes with 1.
+        // Expecting fewer votes than exist could make two partitions quorate. `two_node` configurations set it to 1.
         expected: cman.expected_votes.filter(|&e| e > conf.all_votes()),
         two_node: cman.two_node,
         wait_for_all: cman.wait_for_all.unwrap_or(false),
@@ -118,7 +118,7 @@ fn rules(conf: &ClusterConf) -> Rules {
     }
 }
 
-/// votequorum(5): 10 s where nothing else is said.
+/// Configures `last_man_standing`. Its default window is 10 s (votequorum(5)).
 fn last_man(conf: &ClusterConf) -> LastMan {
     let ms = conf.cman.last_man_standing_window.unwrap_or(10_000);
     LastMan::new(conf.cman.last_man_standing.then(|| Duration::from_millis(ms.into())))
@@ -130,7 +130,7 @@ fn peers(me: NodeId, conf: &ClusterConf, addresses: &BTreeMap<NodeId, Vec<Socket
 }
 
 impl Node {
-    /// A node that just started. Nothing of its earlier lives runs any more.
+    /// Creates a node that has just started. Nothing of its earlier incarnations may still be running.
     pub fn new(cx: &mut Cx<'_>, config: NodeConfig) -> Self {
         let NodeConfig { me, incarnation, key, conf, addresses, stored, mark, file } = config;
         let timing = Timing::of(&conf);
@@ -201,14 +201,14 @@ impl Node {
         node
     }
 
-    /// A datagram came to this node's address `path`. Whatever it holds.
+    /// Handles an untrusted datagram that arrived at the local address with index `path`.
     pub fn handle_datagram(&mut self, cx: &mut Cx<'_>, path: usize, from: SocketAddr, bytes: &[u8]) {
         self.look(cx);
         self.links.handle_datagram(&mut link_cx(cx), path, from, bytes);
         self.go_on(cx);
     }
 
-    /// The machine at `to` refuses what this node sends there from its address `path`: nobody listens.
+    /// Reports that the host at `to` refuses datagrams from the local address `path` because nothing listens there.
     pub fn unheard(&mut self, cx: &mut Cx<'_>, path: usize, to: SocketAddr) {
         self.look(cx);
         self.links.refused(&mut link_cx(cx), path, to);
@@ -218,7 +218,7 @@ impl Node {
         self.go_on(cx);
     }
 
-    /// [`Output::Persist`] is done, and will be there after a crash.
+    /// Reports that an [`Output::Persist`] is durable.
     pub fn persisted(&mut self, cx: &mut Cx<'_>, number: u64) {
         self.look(cx);
         let number = self.hold.stored(number);
@@ -235,7 +235,7 @@ impl Node {
         }
     }
 
-    /// The end of an [`Output::Run`]. `Ok` only where the device said so.
+    /// Reports the result of an [`Output::Run`]. Pass `Ok` only if the device reported success.
     pub fn device_done(&mut self, cx: &mut Cx<'_>, id: u64, result: Result<(), String>) {
         self.tally.answered(id, result.is_ok());
         self.look(cx);
@@ -243,7 +243,7 @@ impl Node {
         self.go_on(cx);
     }
 
-    /// The end of an [`Output::Run`] whose storage server could not be reached, while this node uses no iSCSI disk.
+    /// Reports that an [`Output::Run`] could not reach its storage server, and that this node uses no iSCSI disk.
     pub fn unused_storage_unreachable(&mut self, cx: &mut Cx<'_>, id: u64, why: String) {
         self.tally.answered(id, false);
         self.look(cx);
@@ -251,12 +251,12 @@ impl Node {
         self.go_on(cx);
     }
 
-    /// Time has passed.
+    /// Handles expired timers.
     pub fn tick(&mut self, cx: &mut Cx<'_>) {
         self.look(cx);
         if self.links.next_deadline() <= cx.now {
             self.links.tick(&mut link_cx(cx));
-            // What the links lost comes before what membership makes of the time.
+            // Process lost links before the membership timers.
             self.go_on(cx);
         }
         if self.membership.next_deadline() <= cx.now {
@@ -274,7 +274,7 @@ impl Node {
         self.go_on(cx);
     }
 
-    /// When [`Node::tick`] is wanted at the latest.
+    /// Returns the latest time at which [`Node::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
         let way = match self.way {
             Way::Resigns(until) | Way::Asked(until) | Way::Going(until) => until,
@@ -290,25 +290,25 @@ impl Node {
         way.min(parts).min(self.links.next_deadline())
     }
 
-    /// The next datagram to send. To be called until there is none, after whatever else was called.
+    /// Returns the next datagram to send. After any other call, call this until it returns `None`.
     pub fn poll_datagram(&mut self, cx: &mut Cx<'_>) -> Option<Datagram> {
         self.links.poll_datagram(&mut link_cx(cx))
     }
 
-    /// What to do next. To be called until there is nothing, after whatever else was called.
+    /// Returns the next action to perform. After any other call, call this until it returns `None`.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// The storage refuses this node: it was fenced, and may not have heard of it.
+    /// Reports that the storage refuses this node, which has therefore been fenced, possibly without being told.
     pub fn refused(&mut self, cx: &mut Cx<'_>) {
         self.look(cx);
         self.evict("the storage refuses this node, so that it was fenced: it gives up its state");
         self.go_on(cx);
     }
 
-    /// All state of before [`Event::Evicted`] is given up: this node joins again without it, once the users of its groups say the
-    /// same of theirs.
+    /// Confirms that all state from before [`Event::Evicted`] has been discarded. The node rejoins without it once the users of
+    /// its groups have confirmed the same.
     pub fn gave_up(&mut self, cx: &mut Cx<'_>) {
         self.look(cx);
         if std::mem::take(&mut self.holds) {
@@ -317,8 +317,9 @@ impl Node {
         self.go_on(cx);
     }
 
-    /// Leaves the cluster: everything that used it has ended, but for members of groups, which hear [`crate::group::News::Ended`]. Once they
-    /// have parted, and so hold nothing, the others learn that nobody has to fence this node. [`Event::Left`] follows.
+    /// Leaves the cluster. All users of the cluster must have stopped, except for group members, which receive
+    /// [`crate::group::News::Ended`]. Once those have left their groups and hold nothing, the other nodes learn that this node
+    /// need not be fenced. [`Event::Left`] follows.
     pub fn leave(&mut self, cx: &mut Cx<'_>) {
         self.look(cx);
         if !matches!(self.way, Way::In | Way::Resigns(_)) {
@@ -333,7 +334,7 @@ impl Node {
         self.go_on(cx);
     }
 
-    /// Nothing is held here any more.
+    /// Requests a clean leave, now that this node holds no resources.
     fn ask_to_go(&mut self, cx: &mut Cx<'_>) {
         let is_heard = self.membership.is_operational() && !self.evicted;
         self.way = Way::Asked(cx.now + LEAVE_LIMIT);
@@ -344,7 +345,8 @@ impl Node {
         }
     }
 
-    /// Leaves it for good: the others do not expect its votes any more. So the last one of many stays quorate.
+    /// Leaves the cluster permanently, so that the others no longer expect this node's votes. The last remaining node thus stays
+    /// quorate.
     pub fn resign(&mut self, cx: &mut Cx<'_>) {
         self.look(cx);
         if self.is_active() && self.arbiter.quorum.resign(self.me) {
@@ -356,7 +358,8 @@ impl Node {
         }
     }
 
-    /// A view is there: either without this node's votes, or somebody else proposed it who does not know.
+    /// Continues resigning after a new view. That view either omits this node's votes, or was proposed by a node that does not
+    /// know about the resignation.
     fn go_on_resigning(&mut self, cx: &mut Cx<'_>, quorate: bool) {
         if quorate && self.arbiter.quorum.counts(self.me) {
             self.member(cx, |m, cx| m.insist(cx));
@@ -365,7 +368,7 @@ impl Node {
         }
     }
 
-    /// The others are told; nobody waits for this node any more.
+    /// Announces the departure, so that no node waits for this one any more.
     fn depart(&mut self, cx: &mut Cx<'_>) {
         if matches!(self.way, Way::Asked(_)) {
             self.log(format!("[CMAN] {} leaves the cluster", self.name(self.me)));
@@ -374,7 +377,7 @@ impl Node {
         }
     }
 
-    /// `cman_tool expected`: by hand, until somebody comes or goes.
+    /// Implements `cman_tool expected`: overrides the expected votes until a node joins or leaves.
     pub fn set_expected(&mut self, cx: &mut Cx<'_>, expected: u32) -> Result<(), String> {
         self.look(cx);
         self.arbiter.quorum.set_expected(expected)?;
@@ -383,7 +386,7 @@ impl Node {
         Ok(())
     }
 
-    /// `fence_node`: like [`Node::fence`], but also runs the devices of a node that is not a member.
+    /// Implements `fence_node`. Like [`Node::fence`], but also runs the devices of a node that is not a member.
     pub fn fence_by_operator(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), Refusal> {
         self.look(cx);
         let result = self.fence.request_by_operator(fence_cx(cx), node);
@@ -391,7 +394,7 @@ impl Node {
         result
     }
 
-    /// Fences a member now, whatever it does.
+    /// Fences a member now, whatever its state.
     pub fn fence(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), Refusal> {
         self.look(cx);
         let result = self.fence.request(fence_cx(cx), node);
@@ -399,7 +402,7 @@ impl Node {
         result
     }
 
-    /// `fence_ack_manual`: a person says that the node is off.
+    /// Implements `fence_ack_manual`: an operator confirms that the node is off.
     pub fn acknowledge(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Result<(), Refusal> {
         self.look(cx);
         let result = self.fence.acknowledge(fence_cx(cx), node);
@@ -428,16 +431,16 @@ impl Node {
         self.outputs.push_back(Output::Event(event));
     }
 
-    /// Lets the parts hear of each other until none has anything to say.
+    /// Routes outputs between the components until none has any left.
     fn go_on(&mut self, cx: &mut Cx<'_>) {
         while self.way != Way::Gone {
             if let Some(event) = self.links.poll_event() {
                 self.linked(cx, event);
             } else if let Some(output) = self.configuration.poll_output() {
-                // Before the next view: what it says is about the members of this one.
+                // Drain these before the next view, because they refer to the members of the current one.
                 self.reconfigured(cx, output);
             } else if self.fence.set_conf_agreed(fence_cx(cx), self.configuration.has_agreed_fencing()) {
-                // After the configuration's outputs, which have passed the file to `fence`.
+                // This must follow the configuration's outputs, which have passed the file to `fence`.
             } else if let Some(output) = self.membership.poll_output() {
                 self.agreed(cx, output);
             } else if let Some(output) = self.fence.poll_output() {
@@ -460,7 +463,7 @@ impl Node {
         }
     }
 
-    /// Ends what a node that leaves waits for. True where something changed.
+    /// Advances a leaving node to its next stage, if possible. Returns whether anything changed.
     fn step_out(&mut self, cx: &mut Cx<'_>) -> bool {
         let is_told = self.groups.is_told() || self.evicted || !self.membership.is_operational();
         match self.way {
@@ -493,7 +496,7 @@ impl Node {
         }
     }
 
-    /// Gives the next broadcast to its group; fencing's to this node alone where there is no other.
+    /// Passes the next queued broadcast to its group. In a fence race, fencing messages go only to this node.
     fn say(&mut self, cx: &mut Cx<'_>) -> bool {
         let Some((group, bytes)) = self.said.pop_front() else { return false };
         if group == FENCE && self.arbiter.is_in_race() {
@@ -513,7 +516,7 @@ impl Node {
         }
     }
 
-    /// Asks every fence device whether it works; [`Event::Drilled`] follows.
+    /// Checks that every fence device works. [`Event::Drilled`] follows.
     pub fn drill(&mut self, cx: &mut Cx<'_>) -> Result<(), Refusal> {
         self.look(cx);
         let result = self.fence.drill(fence_cx(cx));

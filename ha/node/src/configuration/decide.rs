@@ -1,4 +1,4 @@
-//! What holds where nobody followed the views before: all nodes have just started.
+//! Chooses the configuration if no member has followed the previous views, because all have just started.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,14 +8,15 @@ use base::NodeId;
 use super::wire::Have;
 use super::{Ballot, Version};
 
-/// The version to go by, and the member that hands its text over.
+/// Returns the version to use, and the member that supplies its text.
 ///
-/// A text that was prepared may have become valid on a node that is not here, and is taken then: its members all had stored it,
-/// and some of them are here, as the views of both times are quorate. It was not valid anywhere where a member is here that went
-/// on with the cluster in or after the view in which it was offered, and has neither it nor a newer cluster.conf.
+/// A prepared text may have been committed on a node that is absent, and is then chosen. All members of its view had stored it,
+/// and some of them are present, because both that view and this one are quorate. The text was not committed anywhere if a
+/// present member continued with the cluster in or after the view in which it was offered, and has neither that text nor a newer
+/// cluster.conf.
 pub(super) fn decide(all: &BTreeMap<NodeId, Have>) -> Option<(Version, NodeId)> {
     let holders = |v: Version| all.values().filter(|h| h.file == v).count();
-    // With the same number, the text that most have.
+    // Among texts with the same number, prefer the one that most members have.
     let (_, file) = all
         .iter()
         .map(|(id, h)| ((h.file.number, holders(h.file), Reverse(*id)), h.file))

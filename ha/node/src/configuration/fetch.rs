@@ -1,4 +1,4 @@
-//! How a node gets the cluster's text that was away when it changed: over a link, from a member that goes by it.
+//! Fetches cluster.conf for a node that was absent when it changed. The text comes over a link from a member that uses it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,19 +9,19 @@ use super::machine::{Configuration, New, Output, Purpose};
 use super::wire::{Direct, Gathered, Piece};
 use super::{Prepared, Version};
 
-/// After that another member is asked.
+/// The timeout after which another member is asked.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// What a peer said of its file: which, and whether its cluster goes by it.
+/// A peer's announcement: the version of its file, and whether its cluster uses that version.
 type Here = Option<(Version, bool)>;
 
-/// See the module.
+/// The peers' announcements and the current fetch request.
 #[derive(Debug, Default)]
 pub(super) struct Fetch {
     links: BTreeMap<NodeId, Here>,
-    /// What this node told them last.
+    /// This node's last announcement.
     told: Here,
-    /// Who was asked, for what, and until when.
+    /// The outstanding request: the peer, the version and the deadline.
     asked: Option<(NodeId, Version, Mono)>,
     turn: usize,
     gathered: Gathered,
@@ -34,14 +34,14 @@ impl Fetch {
 }
 
 impl Configuration {
-    /// There is a link to that node.
+    /// Reports a new link to `peer`.
     pub fn linked(&mut self, peer: NodeId) {
         self.fetch.links.insert(peer, None);
         let (version, valid) = self.here();
         self.send(peer, &Direct::Here { version, valid });
     }
 
-    /// The link is gone.
+    /// Reports that the link to `peer` has ended.
     pub fn unlinked(&mut self, now: Mono, peer: NodeId) {
         self.fetch.links.remove(&peer);
         self.fetch.asked = self.fetch.asked.filter(|a| a.0 != peer);
@@ -56,7 +56,7 @@ impl Configuration {
         self.outputs.push_back(Output::Send { to, bytes: what.encode() });
     }
 
-    /// Tells all peers what this node has, where that changed.
+    /// Announces this node's version to all peers, if it has changed.
     pub(super) fn announce(&mut self) {
         let here = self.here();
         if self.fetch.told.replace(here) != Some(here) {
@@ -67,7 +67,7 @@ impl Configuration {
         }
     }
 
-    /// A peer said something over its link.
+    /// Handles a message from a peer's link.
     pub fn heard(&mut self, now: Mono, peer: NodeId, bytes: &[u8]) {
         match Direct::decode(bytes) {
             Some(Direct::Here { version, valid }) => {
@@ -84,14 +84,14 @@ impl Configuration {
         }
     }
 
-    /// What this node should have, and has not.
+    /// Returns the version that this node should have but lacks.
     fn wanted(&self) -> Option<Version> {
         let valid = self.fetch.links.values().flatten().filter(|h| h.1).map(|h| h.0);
         let current = self.current.or_else(|| valid.max())?;
         (current != self.file && current.number >= self.file.number).then_some(current)
     }
 
-    /// Asks a member for the text that this node should have.
+    /// Requests the missing text from a member.
     pub(super) fn seek(&mut self, now: Mono) {
         if self.fetch.asked.is_some_and(|a| a.2 <= now) {
             self.fetch.asked = None;
@@ -121,7 +121,7 @@ impl Configuration {
             return;
         }
         let Some(text) = self.fetch.gathered.take(piece) else { return };
-        // Where it is not in order, another member is asked once this one's time is over.
+        // If the text is invalid, another member is asked once this request times out.
         match New::read(text) {
             Ok(new) if new.conf.node(self.me).is_none() => {
                 self.log("the cluster's cluster.conf does not have this node any more".into());

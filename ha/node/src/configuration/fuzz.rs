@@ -1,4 +1,4 @@
-//! For tests/fuzz: a member that has the key, and says whatever it likes about cluster.conf.
+//! A fuzz target for tests/fuzz: a member that has the cluster key and sends arbitrary configuration messages.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use super::wire::{Direct, Piece, Word};
 use super::{Addresses, Configuration, ConfigurationJob, File, Output, Record, Seen, Version, Work};
 
 const LIAR: NodeId = NodeId(3);
-/// Outputs that may follow from one thing that happens; more would never end.
+/// The maximum number of outputs from one input. More indicates an endless loop.
 const OUTPUTS_MAX: usize = 20_000;
 
 fn text(version: u64) -> String {
@@ -23,7 +23,7 @@ fn text(version: u64) -> String {
     ha_conf::write(&conf)
 }
 
-/// An honest member with its files.
+/// A correct member and its files.
 struct Honest {
     id: NodeId,
     machine: Configuration,
@@ -76,7 +76,7 @@ impl World {
         }
     }
 
-    /// A quorate view of three, in which the liar says that it has what the others have.
+    /// Installs a quorate view of three nodes, in which the faulty member claims to have the same file as the others.
     fn view(&mut self, epoch: u64, continuing: bool) {
         let members: Vec<NodeId> = (1..=3).map(NodeId).collect();
         let continuing = if continuing { members.clone() } else { Vec::new() };
@@ -127,16 +127,17 @@ impl World {
     }
 }
 
-/// Reads `input` as things that happen, each a byte that says what, and two with a length. Nothing may panic or grow without end;
-/// what is no message changes no file, and a file is always a cluster.conf of this cluster, whose version grows.
+/// Interprets `input` as events, each with a type byte and a two-byte length. Nothing may panic or grow without bound, and an
+/// invalid message must change no file. Each file must always be a valid cluster.conf of this cluster, whose version never
+/// decreases.
 ///
-/// | byte | what happens |
+/// | byte | event |
 /// |---|---|
-/// | 0 | the liar says so many of the bytes that follow to all |
-/// | 1, 2 | it says them to that node alone |
-/// | 3 | so many milliseconds pass |
-/// | 4 | it offers the text that follows, in order |
-/// | 5 | another view comes |
+/// | 0 | the faulty member broadcasts the next `length` bytes |
+/// | 1, 2 | it sends them only to that node |
+/// | 3 | `length` milliseconds pass |
+/// | 4 | it offers the following text in well-formed messages |
+/// | 5 | a new view is installed |
 pub fn fuzz_configuration(input: &[u8]) {
     let mut world = World::new();
     world.view(1, false);

@@ -1,4 +1,4 @@
-//! The machine: views, offers, votes, and who asked.
+//! The state machine for configuration changes: views, offers, votes and local requests.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -13,41 +13,41 @@ use super::{
     Addresses, Ballot, Change, ConfigurationJob, File, Objection, Prepared, Record, Taken, Version, Work,
 };
 
-/// How long who asked waits for quorum and for all members' word.
+/// How long a request waits for quorum and for all members' votes.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// Before something is tried again that a disk or a name server refused.
+/// The retry delay after a disk or resolver error.
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// A quorate view that this node takes part in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Seen {
     pub epoch: Epoch,
-    /// Who takes part.
+    /// The active members.
     pub members: Vec<NodeId>,
-    /// Who of them was in the last quorate view.
+    /// The members that were also in the previous quorate view.
     pub continuing: Vec<NodeId>,
 }
 
-/// What the node does next, in order.
+/// An action for the node to perform. Actions must be performed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Output {
-    /// To the group, in the total order.
+    /// Broadcast to the group, in total order.
     Broadcast(Vec<u8>),
-    /// Over a link; it may be lost.
+    /// Send over a link. The message may be lost.
     Send { to: NodeId, bytes: Vec<u8> },
-    /// Whether something speaks against it: [`Configuration::considered`] follows at once.
+    /// Check the offered configuration for objections. [`Configuration::considered`] follows immediately.
     Consider(Box<ClusterConf>),
-    /// For the driver.
+    /// Pass the job to the driver.
     Job(ConfigurationJob),
-    /// This node goes by it from here on.
+    /// Use this configuration from now on.
     Apply { conf: Box<ClusterConf>, addresses: Addresses },
-    /// To who asked.
+    /// Reply to the request with this ticket.
     Answer { ticket: u64, result: Result<Change, Objection> },
-    /// A line for the log.
+    /// A log line.
     Log(String),
 }
 
-/// A cluster.conf to go by.
+/// A parsed cluster.conf with its text and version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct New {
     pub version: Version,
@@ -62,73 +62,74 @@ impl New {
     }
 }
 
-/// What a job is for.
+/// The purpose of a job.
 #[derive(Clone, Debug)]
 pub(super) enum Purpose {
-    /// This node's word on what is offered.
+    /// Prepare this node's vote on an offer.
     Vote(Ballot),
-    /// The cluster goes by it already.
+    /// Catch up with a configuration that the cluster already uses.
     Follow(New),
     Install(New, Addresses),
     Keep,
 }
 
-/// A text that all members are to agree to.
+/// A vote of all members on one text.
 #[derive(Debug)]
 struct Round {
     ballot: Ballot,
     by: NodeId,
-    /// It may have been valid before, and is offered again after all have just started: nobody refuses it.
+    /// Whether the text is being offered again after all nodes have just started. It may have been committed before, so no member
+    /// refuses it.
     again: bool,
     new: New,
     members: Vec<NodeId>,
     yes: BTreeSet<NodeId>,
-    /// Of this node's preparation, where it needed one.
+    /// The addresses from this node's preparation, if it needed one.
     addresses: Option<Addresses>,
 }
 
-/// How far a wish of this node is.
+/// The progress of this node's own request.
 #[derive(Debug, PartialEq, Eq)]
 enum Stage {
     Waits,
-    /// To these members.
+    /// The text has been offered to these members.
     Offered(Vec<NodeId>),
-    /// It took too long: this node's own no is on its way.
+    /// The request has timed out, and this node's own rejection is in flight.
     Withdrawn,
-    /// All agreed; they write it.
+    /// All members have agreed, and are writing the file.
     Valid(Change),
 }
 
 #[derive(Debug)]
 struct Wish {
-    /// None where it is the node's own: its file is newer than the cluster's.
+    /// `None` if the node made the request itself, because its file is newer than the cluster's.
     ticket: Option<u64>,
     new: New,
     until: Mono,
     stage: Stage,
 }
 
-/// See the module.
+/// One node's state machine for keeping cluster.conf the same on all nodes.
 pub(crate) struct Configuration {
     pub(super) me: NodeId,
     pub(super) conf: ClusterConf,
     pub(super) text: String,
-    /// What this node goes by, and what is its cluster.conf.
+    /// The version of this node's cluster.conf, which it also uses.
     pub(super) file: Version,
     pub(super) record: Record,
     seen: Option<Seen>,
     group: BTreeSet<NodeId>,
     said: bool,
     heard: BTreeMap<NodeId, Have>,
-    /// What the cluster goes by; none before this node knows, and after it lost the others.
+    /// The version that the cluster uses. `None` until this node knows it, and after it has lost the other members.
     pub(super) current: Option<Version>,
-    /// What was given out when the present view began.
+    /// The highest version that had been issued when the current view began.
     pub taken: Taken,
-    /// All members of the present view know that.
+    /// Whether all members of the current view know the cluster's version.
     pub(super) settled: bool,
-    /// All have just started, and this is to be agreed on first.
+    /// The version that must be agreed on first, after all nodes have just started.
     doubt: Option<Version>,
-    /// The members' files.
+    /// The version of each member's file.
     has: BTreeMap<NodeId, Version>,
     offers: BTreeMap<NodeId, Gathered>,
     round: Option<Round>,
@@ -143,7 +144,7 @@ pub(crate) struct Configuration {
 }
 
 impl Configuration {
-    /// A node that just started with `conf`, which is what `file` says.
+    /// Creates the state machine for a node that has just started. `conf` is the parsed content of `file`.
     pub fn new(me: NodeId, conf: &ClusterConf, file: File) -> Self {
         let File { text, record } = file;
         Configuration {
@@ -174,12 +175,12 @@ impl Configuration {
         }
     }
 
-    /// The text that this node goes by.
+    /// Returns the text that this node uses.
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// The member has a cluster.conf that contradicts the cluster's, and is not used until that is settled.
+    /// Whether the member's cluster.conf contradicts the cluster's. Such a member is not used until that is resolved.
     pub fn is_odd(&self, node: NodeId) -> bool {
         let contradicts = |&(has, now): &(Version, Version)| has != now && has.number >= now.number;
         self.has.get(&node).copied().zip(self.current).as_ref().is_some_and(contradicts)
@@ -190,24 +191,25 @@ impl Configuration {
         self.current == Some(self.file) || self.incoming().is_some_and(|next| self.conf.fences_like(next))
     }
 
-    /// The cluster's configuration, while this node is writing it.
+    /// Returns the cluster's configuration while this node is still writing it.
     pub fn incoming(&self) -> Option<&ClusterConf> {
         self.being_written(self.current?)
     }
 
-    /// What this node goes by, and what its cluster does.
+    /// Returns the higher of this node's version and the cluster's.
     pub fn valid(&self) -> Taken {
         self.current.into_iter().fold(self.file.into(), |taken: Taken, v| taken.and(v.into()))
     }
 
-    /// What may become valid, or is already, for all that this node knows.
+    /// Returns the highest version that may be committed, or may already have been, as far as this node knows.
     pub fn open(&self) -> Taken {
         let prepared = self.record.prepared.as_ref().map(|p| p.version);
         let all = self.round.iter().map(|r| r.new.version).chain(prepared);
         all.fold(Taken::default(), |taken, v| taken.and(v.into()))
     }
 
-    /// A new text needs a number that nobody gave out. What is some node's file already may come back.
+    /// Whether `from` may offer `version`. A new text needs a number that has not been issued, but a node may offer the file that
+    /// it already has.
     fn is_free(&self, from: NodeId, version: Version) -> bool {
         self.taken.allows(version) || self.has.get(&from) == Some(&version)
     }
@@ -216,7 +218,7 @@ impl Configuration {
         UpdateError::NotNewer { current: self.taken.number(), proposed: version.number }
     }
 
-    /// Makes all members go by another cluster.conf; [`Output::Answer`] with the ticket follows.
+    /// Requests that all members switch to a new cluster.conf. An [`Output::Answer`] with the returned ticket follows.
     pub fn ask(&mut self, now: Mono, text: String) -> u64 {
         self.last_ticket += 1;
         let ticket = self.last_ticket;
@@ -263,7 +265,7 @@ impl Configuration {
         self.answer(Err(Objection::Refused(why)));
     }
 
-    /// There is another view; none where it is not quorate or this node takes no part in it.
+    /// Reports a new view. `seen` is `None` if the view is inquorate or this node is not active in it.
     pub fn view(&mut self, now: Mono, seen: Option<Seen>) {
         (self.settled, self.said, self.doubt) = (false, false, None);
         self.heard.clear();
@@ -271,7 +273,7 @@ impl Configuration {
         match &seen {
             Some(seen) if seen.continuing.contains(&self.me) => self.go_over(seen),
             Some(_) => self.forget(),
-            // What was said in the quorate view before may still come.
+            // Messages from the previous quorate view may still be delivered.
             None => {}
         }
         if let Some(seen) = &seen {
@@ -285,7 +287,7 @@ impl Configuration {
         self.seek(now);
     }
 
-    /// Goes on from one quorate view to the next: everything of the old one was heard, by all who go on.
+    /// Continues from one quorate view to the next. All continuing members have received all messages of the old view.
     fn go_over(&mut self, seen: &Seen) {
         if self.round.take().is_some_and(|round| !round.again) {
             self.drop_prepared();
@@ -306,7 +308,8 @@ impl Configuration {
         }
     }
 
-    /// Others went on without this node, or it gave its state up: what it prepared may be valid or not.
+    /// Forgets the cluster's state, because the others continued without this node or it discarded its state. A text that it
+    /// prepared may or may not have been committed.
     pub fn forget(&mut self) {
         (self.current, self.round, self.settled) = (None, None, false);
         self.has.clear();
@@ -327,13 +330,13 @@ impl Configuration {
         }
     }
 
-    /// The members of the group are others.
+    /// Reports a change in the group's members.
     pub fn group(&mut self, members: &[NodeId]) {
         self.group = members.iter().copied().collect();
         self.greet();
     }
 
-    /// Says what this node has, once all can hear it.
+    /// Broadcasts this node's versions once all members can receive them.
     fn greet(&mut self) {
         let Some(seen) = self.seen.as_ref().filter(|_| !self.said) else { return };
         if seen.members.iter().all(|m| self.group.contains(m)) {
@@ -353,7 +356,7 @@ impl Configuration {
         self.outputs.push_back(Output::Broadcast(word.encode()));
     }
 
-    /// A broadcast of the group, in the total order.
+    /// Delivers a broadcast of the group, in total order.
     pub fn delivered(&mut self, now: Mono, from: NodeId, bytes: &[u8]) {
         let Some(word) = Word::decode(bytes) else {
             self.log(format!("a message of {} is not understood: another version?", self.name(from)));
@@ -389,7 +392,7 @@ impl Configuration {
         }
     }
 
-    /// Everybody's word leads everybody to the same.
+    /// Determines the cluster's version once all members have reported. Every member reaches the same result.
     fn conclude(&mut self, now: Mono) {
         let all = self.seen.iter().flat_map(|s| &s.members).all(|m| self.heard.contains_key(m));
         if !all {
@@ -417,7 +420,7 @@ impl Configuration {
         }
     }
 
-    /// All members know what the cluster goes by.
+    /// Records that all members know the cluster's version.
     fn settle(&mut self, now: Mono, current: Version) {
         let Some(epoch) = self.seen.as_ref().map(|s| s.epoch) else { return };
         let came = self.current.replace(current).is_none();
@@ -445,7 +448,7 @@ impl Configuration {
         self.offer_wish();
     }
 
-    /// That nodes that are away may have a later cluster.conf than the cluster.
+    /// Returns a warning if absent nodes may have a later cluster.conf than the cluster.
     pub fn given_out(&self) -> Option<String> {
         let (current, taken) = (self.current?.number, self.taken.number());
         (taken > current).then(|| {
@@ -456,7 +459,7 @@ impl Configuration {
         })
     }
 
-    /// Two texts with the same number are somebody's mistake.
+    /// Logs an error if members have different texts with the same version number, which is an administrator's mistake.
     fn complain(&mut self, current: Version) {
         let other = |v: &Version| v.number == current.number && *v != current;
         let odd: Vec<NodeId> = self.has.iter().filter(|(_, v)| other(v)).map(|(&id, _)| id).collect();
@@ -477,7 +480,7 @@ impl Configuration {
         }
     }
 
-    /// Offers what was asked for, once it is known what the cluster goes by.
+    /// Offers the requested text once the cluster's version is known.
     fn offer_wish(&mut self) {
         let Some(seen) = self.seen.as_ref().filter(|_| self.settled) else { return };
         let Some(wish) = self.wish.as_mut().filter(|w| w.stage == Stage::Waits) else { return };
@@ -486,7 +489,7 @@ impl Configuration {
         self.offer(version, &text);
     }
 
-    /// The first to be offered is looked at, whoever else offers something meanwhile.
+    /// Handles an offer. The first one starts a round, and concurrent offers are refused.
     fn offered(&mut self, from: NodeId, version: Version, text: String) {
         let Some(seen) = &self.seen else { return };
         let again = !self.settled;
@@ -533,7 +536,7 @@ impl Configuration {
         }
     }
 
-    /// What speaks against the text that is offered, on this node.
+    /// Reports this node's objection to the offered text, if it has one.
     pub fn considered(&mut self, objection: Option<String>) {
         let Some(ballot) = self.round.as_ref().map(|r| r.ballot) else { return };
         match objection {
@@ -546,7 +549,7 @@ impl Configuration {
         self.say(&Word::No(ballot, why));
     }
 
-    /// All members said yes: from here on it is valid for all.
+    /// Commits the text, which all members have voted for.
     fn agreed(&mut self, now: Mono) {
         let Some(round) = self.round.take() else { return };
         let Round { new, addresses, by, again, .. } = round;
@@ -581,7 +584,7 @@ impl Configuration {
         self.offer_wish();
     }
 
-    /// Tells who asked, once all members have it.
+    /// Replies to the request once all members have written the file.
     fn finish(&mut self) {
         let Some(Wish { stage: Stage::Valid(change), .. }) = &self.wish else { return };
         let has = |m: &NodeId| self.has.get(m).is_some_and(|v| v.number >= change.to);
@@ -592,7 +595,7 @@ impl Configuration {
         }
     }
 
-    /// Starts the job for something, unless that is over.
+    /// Starts the job for `purpose`, unless that is obsolete.
     pub(super) fn run(&mut self, purpose: Purpose) {
         let work = match &purpose {
             Purpose::Vote(ballot) => {
@@ -621,7 +624,7 @@ impl Configuration {
         self.outputs.push_back(Output::Job(ConfigurationJob { number: self.last_job, work }));
     }
 
-    /// The configuration of this version, if it is being written.
+    /// Returns the configuration with this version, if it is being written.
     pub(super) fn being_written(&self, version: Version) -> Option<&ClusterConf> {
         let delayed = self.again.iter().map(|(_, purpose)| purpose);
         self.jobs.values().chain(delayed).find_map(|purpose| match purpose {
@@ -630,7 +633,7 @@ impl Configuration {
         })
     }
 
-    /// The end of a job. Only a preparation has addresses.
+    /// Reports the result of a job. Only a preparation returns addresses.
     pub fn done(&mut self, now: Mono, number: u64, result: Result<Addresses, String>) {
         let Some(purpose) = self.jobs.remove(&number) else { return };
         match (purpose, result) {
@@ -671,14 +674,14 @@ impl Configuration {
         self.seek(now);
     }
 
-    /// When [`Configuration::tick`] is wanted at the latest.
+    /// Returns the latest time at which [`Configuration::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
         let again = self.again.iter().map(|(at, _)| *at);
         let wish = self.wish.as_ref().map(|w| w.until);
         again.chain(wish).chain(self.fetch.until()).min().unwrap_or(Mono::NEVER)
     }
 
-    /// Time has passed.
+    /// Handles expired timers.
     pub fn tick(&mut self, now: Mono) {
         let (due, rest) = std::mem::take(&mut self.again).into_iter().partition(|(at, _)| *at <= now);
         self.again = rest;
@@ -727,7 +730,7 @@ impl Configuration {
         }
     }
 
-    /// All members agreed, and not all have written it.
+    /// Replies with a caveat, because all members have agreed but not all have written the file.
     fn close(&mut self, but: String) {
         if let Some(Wish { stage: Stage::Valid(change), .. }) = &self.wish {
             let mut change = change.clone();
@@ -736,7 +739,7 @@ impl Configuration {
         }
     }
 
-    /// What to do next.
+    /// Returns the next action for the node to perform.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }

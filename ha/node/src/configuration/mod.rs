@@ -1,4 +1,4 @@
-//! One cluster.conf for all nodes, also while they run. Sans-IO.
+//! Keeps cluster.conf the same on all nodes, including changes at run time. This module is sans-IO.
 //!
 //! ```text
 //!   asked ─▶ offered to the group ─▶ every member checks it, resolves its names and stores it ─▶ yes
@@ -6,22 +6,24 @@
 //!   every member writes cluster.conf ◀──────────────────────────────┘        one no, or another view: for nobody
 //! ```
 //!
-//! Everything is decided at one point of the total order of quorate views, so that all members decide alike. What a node said yes
-//! to is on stable storage beside its cluster.conf until it knows how that ended ([`Record`]).
+//! Each decision is made at one point in the total order of quorate views, so all members decide alike. A node persists a text
+//! that it has voted for alongside its cluster.conf until it knows the outcome ([`Record`]).
 //!
-//! *Each quorate view* begins with every member's word on what it has. Where somebody followed the views before, the cluster
-//! goes by what it went by, whatever newcomers have. Where nobody did, since all have just started, the greatest version holds
-//! ([`decide`]): that of a file, or one that was prepared and may have become valid before the power failed. It is offered to all
-//! again, and valid once all have it.
+//! *Each quorate view* begins with every member reporting its versions. If any member has followed the previous views, the
+//! cluster keeps that member's version, regardless of what joining nodes have. If none has, because all have just started, the
+//! highest version wins ([`decide`]). That is either a file's version or a prepared one that may have been committed before a
+//! power failure. It is offered to all members again, and is committed once all have it.
 //!
-//! *A node that was away* gets the text over its link from a member that goes by it, before it is in any view: it might not
-//! know a node that was added meanwhile, and could be in no view with it ([`fetch`]).
+//! *A node that was absent* fetches the text over its link from a member that uses it, before the node is in any view
+//! ([`fetch`]). Otherwise it might not know a node that was added in the meantime, and could never share a view with it.
 //!
 //! Invariants:
-//! * The version that a node goes by grows, also over restarts; the one exception is another text with the same number, below.
-//! * A version has one text: a side that goes on without the last text knows that its number is taken ([`Taken`]). Where two nodes were given different ones by hand, that of the quorate side holds, both say so, and
-//!   the other text stays as `cluster.conf.old`.
-//! * What was refused is valid nowhere, and is forgotten by all who had prepared it.
+//! * The version that a node uses only increases, even across restarts. The one exception, described next, is a different text
+//!   with the same number.
+//! * Each version has one text, because a partition that continues without the latest text knows that its number is taken
+//!   ([`Taken`]). If two nodes were given different texts manually, the quorate partition's text wins, both nodes log it, and the
+//!   other text is saved as `cluster.conf.old`.
+//! * A refused text is valid nowhere, and all nodes that prepared it discard it.
 
 mod decide;
 mod fetch;
@@ -49,17 +51,17 @@ pub(crate) use wire::is_ours;
 /// The addresses of all nodes of a configuration.
 pub type Addresses = BTreeMap<NodeId, Vec<SocketAddr>>;
 
-/// Which text: its `config_version`, and a digest of all of it.
+/// Identifies a text by its `config_version` and a digest of its content.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Version {
     /// `config_version`.
     pub number: u64,
-    /// Two texts with the same number differ here.
+    /// Distinguishes texts that have the same number.
     pub digest: [u8; 16],
 }
 
 impl Version {
-    /// That of a text whose `config_version` is `number`.
+    /// Computes the version of a text whose `config_version` is `number`.
     pub fn of(number: u64, text: &str) -> Version {
         let hash = Sha256::digest(text);
         let mut digest = [0; 16];
@@ -68,30 +70,30 @@ impl Version {
     }
 }
 
-/// The greatest version that was given out, as far as anybody told. What every voter stores before it says yes to a text, so that
-/// any later quorate side knows it, also one that never gets the text: there the number is not given to another one.
+/// The highest version that is known to have been issued. Every voter persists it before voting for a text, so any later quorate
+/// partition knows it. Even a partition that never receives the text does not reuse its number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Taken(Version);
 
 impl Taken {
-    /// What both know together.
+    /// Merges two values.
     #[must_use]
     pub fn and(self, other: Taken) -> Taken {
         match self.0.number.cmp(&other.0.number) {
             Ordering::Greater => self,
             Ordering::Less => other,
             Ordering::Equal if self == other => self,
-            // No text has this digest: of several, none may be offered again.
+            // No text has this digest, so none of the conflicting texts may be offered again.
             Ordering::Equal => Taken(Version { digest: [0; 16], ..self.0 }),
         }
     }
 
-    /// Whether a text may have this version: it is greater, or that very text.
+    /// Whether a text may have this version: either the number is higher, or it is the same text.
     pub fn allows(self, version: Version) -> bool {
         version.number > self.0.number || version == self.0
     }
 
-    /// The next one has to be greater.
+    /// Returns the number that the next version must exceed.
     pub fn number(self) -> u64 {
         self.0.number
     }
@@ -103,114 +105,114 @@ impl From<Version> for Taken {
     }
 }
 
-/// When something was offered: later is greater.
+/// Identifies an offer. Later offers compare greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ballot {
-    /// In which view.
+    /// The epoch of the offer's view.
     pub epoch: Epoch,
-    /// Its place among those of the view.
+    /// The offer's position within the view.
     pub number: u64,
 }
 
-/// A text that this node said yes to, or will.
+/// A text that this node has voted for, or is about to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepared {
-    /// When it was offered.
+    /// The offer that carried the text.
     pub ballot: Ballot,
-    /// Which it is.
+    /// The text's version.
     pub version: Version,
-    /// All of it.
+    /// The complete text.
     pub text: String,
 }
 
-/// What is on stable storage beside cluster.conf.
+/// The state that is persisted alongside cluster.conf.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
-    /// The last view in which the cluster went by the cluster.conf that is beside this.
+    /// The last view in which the cluster used the accompanying cluster.conf.
     pub settled: Epoch,
-    /// Whose end this node does not know.
+    /// The prepared text whose outcome this node does not know.
     pub prepared: Option<Prepared>,
 }
 
-/// What a node starts with.
+/// The configuration files that a node starts with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct File {
     /// The text of cluster.conf.
     pub text: String,
-    /// What was beside it.
+    /// The record that accompanies it.
     pub record: Record,
 }
 
 impl File {
-    /// For a world without files.
+    /// Builds the content from `conf`, for environments without files.
     pub fn of(conf: &ClusterConf) -> File {
         File { text: ha_conf::write(conf), record: Record::default() }
     }
 }
 
-/// Something to do with names and files, one after the other; `configured` with the same number follows.
+/// A job that resolves names or writes files. Jobs run in order, and each ends with a call to `configured` with the same number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigurationJob {
-    /// Comes back.
+    /// The number to pass to `configured`.
     pub number: u64,
-    /// What.
+    /// The work to do.
     pub work: Work,
 }
 
-/// See [`ConfigurationJob`].
+/// The work of a [`ConfigurationJob`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// Look up the addresses of all nodes, then put the record on stable storage where there is one. The addresses are the answer.
+    /// Resolve the addresses of all nodes, then persist the record, if there is one. The result is the addresses.
     Prepare {
-        /// Whose nodes.
+        /// The configuration whose nodes are resolved.
         conf: Box<ClusterConf>,
-        /// What is to be there after a crash.
+        /// The record that must survive a crash.
         record: Option<Record>,
-        /// Nobody goes by it yet: a name that is not found speaks against it.
+        /// Whether no node uses the configuration yet. If so, a name that does not resolve is a reason to reject it.
         is_new: bool,
     },
-    /// Put the text on stable storage in place of cluster.conf, which stays beside it, and after that the record.
+    /// Durably replace cluster.conf with the text, keeping the old file alongside it. Then persist the record.
     Install {
         /// The new cluster.conf.
         text: String,
-        /// In place of the record that was.
+        /// The record that replaces the previous one.
         record: Record,
     },
-    /// Put the record on stable storage.
+    /// Persist the record.
     Keep(Record),
 }
 
-/// Every member agreed to a cluster.conf, and goes by it.
+/// The result once every member has agreed to a cluster.conf and uses it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// `config_version` that was.
+    /// The previous `config_version`.
     pub from: u64,
-    /// That is.
+    /// The new `config_version`.
     pub to: u64,
-    /// What is not so yet, in words: what holds from each node's next start on, and who could not write it.
+    /// What has not taken effect yet: settings that apply from each node's next start, and nodes that could not write the file.
     pub later: Vec<String>,
 }
 
-/// Why a cluster.conf is valid for nobody.
+/// Why a proposed cluster.conf was not adopted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Objection {
-    /// Another one is on its way.
+    /// Another change is in progress.
     #[error("{0}; try again")]
     Busy(String),
-    /// It is not in order, of another cluster, or not newer.
+    /// The text is invalid, belongs to another cluster, or is not newer.
     #[error(transparent)]
     Text(#[from] UpdateError),
-    /// A member refuses it, or there is no quorum.
+    /// A member refused the text, or there is no quorum.
     #[error("{0}")]
     Refused(String),
-    /// This node was cut off before it heard the end: it may be valid.
+    /// This node was cut off before it learned the outcome, so the text may have been committed.
     #[error("{0}")]
     Unclear(String),
 }
 
 impl Objection {
-    /// As the control socket names it ([`crate::api`]).
+    /// Returns the error kind for the control socket ([`crate::api`]).
     pub fn kind(&self) -> &'static str {
         match self {
             Objection::Busy(_) => "busy",
@@ -222,7 +224,7 @@ impl Objection {
     }
 }
 
-/// What another configuration changes only when a node starts the next time.
+/// Describes the changes that take effect only at a node's next start.
 fn later(old: &ClusterConf, new: &ClusterConf) -> Vec<String> {
     let mut said = Vec::new();
     if old.timers != new.timers {

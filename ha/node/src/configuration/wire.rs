@@ -1,4 +1,4 @@
-//! What nodes say to each other about cluster.conf: to the group in the total order, and over a link.
+//! The messages about cluster.conf: ordered broadcasts to the group, and direct messages over a link.
 
 use base::Epoch;
 use serde::de::DeserializeOwned;
@@ -6,32 +6,32 @@ use serde::{Deserialize, Serialize};
 
 use super::{Ballot, Version};
 
-/// The first byte of what goes over a link: no message of membership begins so.
+/// The first byte of a direct message. No membership message starts with it.
 const MARK: u8 = 0xff;
-/// Bytes of text in one message; a broadcast takes more.
+/// The maximum amount of text in one message, which is below the broadcast size limit.
 const PIECE_BYTES: usize = 192 * 1024;
 
-/// What a member has, at the beginning of a view.
+/// The versions that a member reports at the start of a view.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Have {
-    /// Its cluster.conf.
+    /// The version of the member's cluster.conf.
     pub file: Version,
-    /// What it prepared and does not know the end of.
+    /// The text that the member prepared without learning the outcome.
     pub prepared: Option<(Ballot, Version)>,
     /// See [`super::Record::settled`].
     pub settled: Epoch,
-    /// What the cluster goes by, of a member that followed the views before.
+    /// The cluster's version, if the member has followed the previous views.
     pub current: Option<Version>,
 }
 
-/// To the group.
+/// A broadcast to the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Word {
     Have {
         epoch: Epoch,
         have: Have,
     },
-    /// A text to go by.
+    /// A piece of a proposed text.
     Offer {
         epoch: Epoch,
         version: Version,
@@ -39,19 +39,19 @@ pub(super) enum Word {
     },
     Yes(Ballot),
     No(Ballot, String),
-    /// The sender wrote it, and goes by it.
+    /// The sender has written this version and uses it.
     Has(Version),
 }
 
-/// Over a link.
+/// A direct message over a link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Direct {
-    /// The sender's cluster.conf. `valid`: its cluster goes by it, as far as it knows.
+    /// Announces the sender's cluster.conf. `valid` says whether its cluster uses that version, as far as the sender knows.
     Here {
         version: Version,
         valid: bool,
     },
-    /// Asks for it.
+    /// Requests the text of a version.
     Ask(Version),
     Text {
         version: Version,
@@ -59,7 +59,7 @@ pub(super) enum Direct {
     },
 }
 
-/// A part of a text.
+/// A piece of a text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Piece {
     pub first: bool,
@@ -68,7 +68,7 @@ pub(super) struct Piece {
 }
 
 impl Piece {
-    /// The whole text in order.
+    /// Splits a text into pieces, in order.
     pub fn all(text: &str) -> Vec<Piece> {
         let mut pieces = Vec::new();
         let mut rest = text;
@@ -88,12 +88,13 @@ impl Piece {
     }
 }
 
-/// A text that comes in pieces.
+/// Reassembles a text from its pieces.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Gathered(Option<String>);
 
 impl Gathered {
-    /// The whole text with its last piece. One that is too long, or that has no beginning, comes to nothing.
+    /// Adds a piece, and returns the complete text after the last one. A text that is too long or lacks its first piece is
+    /// dropped.
     pub fn take(&mut self, piece: &Piece) -> Option<String> {
         if piece.first {
             self.0 = Some(String::new());
@@ -117,7 +118,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 
 impl Word {
     pub fn encode(&self) -> Vec<u8> {
-        // Serializing owned data into a vector has nothing that could fail.
+        // Serializing owned data into a vector cannot fail.
         postcard::to_stdvec(self).unwrap_or_default()
     }
 
@@ -126,7 +127,7 @@ impl Word {
     }
 }
 
-/// A message over a link that is about cluster.conf, not about membership.
+/// Whether a link message is about cluster.conf instead of membership.
 pub(crate) fn is_ours(bytes: &[u8]) -> bool {
     bytes.first() == Some(&MARK)
 }

@@ -1,4 +1,4 @@
-//! The node's side of a cluster.conf that changes while it runs ([`crate::configuration`]).
+//! The node's part in changing cluster.conf at run time ([`crate::configuration`]).
 
 use base::NodeId;
 use ha_conf::ClusterConf;
@@ -9,7 +9,8 @@ use crate::configuration::{Addresses, Output as Said};
 use crate::{Cx, Objection, Output, Timing};
 
 impl Node {
-    /// Makes all members go by another cluster.conf, or none; [`Output::Answer`] with this ticket tells which.
+    /// Proposes a new cluster.conf, which either all members adopt or none. An [`Output::Answer`] with the returned ticket
+    /// reports the outcome.
     pub fn propose(&mut self, cx: &mut Cx<'_>, text: String) -> u64 {
         self.look(cx);
         let ticket = self.configuration.ask(cx.now, text);
@@ -17,7 +18,8 @@ impl Node {
         ticket
     }
 
-    /// The end of an [`Output::Configure`]: the addresses of a [`crate::Work::Prepare`], nothing for the others.
+    /// Reports the result of an [`Output::Configure`]: the addresses for a [`crate::Work::Prepare`], and an empty map for other
+    /// jobs.
     pub fn configured(&mut self, cx: &mut Cx<'_>, number: u64, result: Result<Addresses, String>) {
         self.look(cx);
         let own = self.addresses.get(&self.me).cloned().unwrap_or_default();
@@ -28,7 +30,7 @@ impl Node {
                 Err("it gives this node another address or port: that needs a start with it".into())
             }
             Ok(mut addresses) => {
-                // Its own name is not found at the moment.
+                // This node's own name may not resolve at the moment, so keep its current addresses.
                 addresses.entry(self.me).and_modify(|now| now.clone_from(&own));
                 Ok(addresses)
             }
@@ -38,7 +40,7 @@ impl Node {
         self.go_on(cx);
     }
 
-    /// Addresses of the other nodes: more of their names are found now.
+    /// Updates the other nodes' addresses after more of their names have resolved.
     pub fn found(&mut self, cx: &mut Cx<'_>, found: Addresses) {
         self.look(cx);
         for (id, addresses) in found.into_iter().filter(|(id, _)| *id != self.me) {
@@ -50,17 +52,17 @@ impl Node {
         self.go_on(cx);
     }
 
-    /// The text of the cluster.conf that this node goes by.
+    /// Returns the text of the cluster.conf that this node uses.
     pub fn text(&self) -> &str {
         self.configuration.text()
     }
 
-    /// Why the next cluster.conf may need a greater version than the one after this.
+    /// Explains why the next cluster.conf may need a version higher than the current one plus one.
     pub fn given_out(&self) -> Option<String> {
         self.configuration.given_out()
     }
 
-    /// That text with other votes of one node, this one where none is named, and the next version that is free.
+    /// Returns the current text with one node's votes changed and with the next free version. The default node is the local one.
     pub fn with_votes(&self, name: Option<&str>, votes: u32) -> Result<String, Objection> {
         let node = name.map_or_else(|| self.conf.node(self.me), |name| self.conf.node_named(name));
         let unknown = || format!("cluster.conf has no node {}", name.unwrap_or("like this one"));
@@ -70,17 +72,17 @@ impl Node {
             .map_err(|e| Objection::Refused(e.to_string()))
     }
 
-    /// Does what the configuration wants.
+    /// Executes an output of the configuration state machine.
     pub(super) fn reconfigured(&mut self, cx: &mut Cx<'_>, output: Said) {
         match output {
             Said::Broadcast(bytes) => self.said.push_back((super::CONFIGURATION, bytes)),
             Said::Send { to, bytes } => {
-                // What is lost is asked for again.
+                // A lost message is requested again.
                 let _ = self.links.send(&mut link_cx(cx), to, &bytes);
             }
             Said::Consider(conf) => {
                 let objection = self.objection(cx, &conf);
-                // Whoever goes on later has to know that its number is taken.
+                // Persist the version first, because any partition that continues later must know that its number is taken.
                 self.keeping = objection.is_none().then(|| self.member(cx, |m, cx| m.keep(cx)));
                 if objection.is_some() {
                     self.configuration.considered(objection);
@@ -93,7 +95,7 @@ impl Node {
         }
     }
 
-    /// Another configuration. Times hold from the next start on.
+    /// Applies a new configuration. Timers take effect only at the next start.
     fn apply(&mut self, cx: &mut Cx<'_>, conf: ClusterConf, addresses: Addresses) {
         if conf.node(self.me).is_none() {
             self.log("[CMAN] cluster.conf does not have this node any more".into());
@@ -116,7 +118,7 @@ impl Node {
         }
     }
 
-    /// What speaks against a cluster.conf that somebody offers.
+    /// Returns this node's objection to an offered cluster.conf, if it has one.
     fn objection(&self, cx: &Cx<'_>, conf: &ClusterConf) -> Option<String> {
         let members: Vec<NodeId> = self.view().into_iter().flat_map(|v| v.active()).collect();
         if conf.name != self.conf.name {
@@ -148,7 +150,7 @@ impl Node {
         self.lack_of_votes(conf, &members)
     }
 
-    /// A node whose `fence_scsi` key differs in `next`.
+    /// Returns a node whose `fence_scsi` key differs in `next`.
     fn node_with_changed_key(&self, next: &ClusterConf, members: &[NodeId]) -> Option<NodeId> {
         // No node has registered the keys of a file that contradicts the cluster's. The other members check the real ones.
         if self.configuration.is_odd(self.me) {
@@ -163,7 +165,7 @@ impl Node {
         self.fence.node_with_changed_key(next).or_else(|| members.iter().copied().find(differs))
     }
 
-    /// Whether the present members would lose quorum by it.
+    /// Returns an objection if the current members would lose quorum under `conf`.
     fn lack_of_votes(&self, conf: &ClusterConf, members: &[NodeId]) -> Option<String> {
         let next = rules(conf);
         if next == rules(&self.conf) {
@@ -172,7 +174,7 @@ impl Node {
         let mut quorum = self.arbiter.quorum.clone();
         quorum.set_rules(next);
         let device = self.device_holder().is_some();
-        // The first view is judged by the voters that were, and its members agree on the new ones.
+        // The previous voters judge the first view, whose members then agree on the new voters.
         for _ in 0..2 {
             let known = [(self.me, quorum.knowledge())];
             let case = Case { members, left_cleanly: &[], known: &known, continues: true };

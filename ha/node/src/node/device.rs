@@ -1,4 +1,4 @@
-//! The node's side of the quorum device.
+//! The node's interface to the quorum device.
 
 use base::{Mono, NodeId};
 use ha_quorum::disk::Side;
@@ -7,9 +7,9 @@ use super::{Node, fence_cx};
 use crate::{Cx, hold};
 
 impl Node {
-    /// This node holds the quorum device until then, by its own clock; none: not any more. Exactly one node may hold it at any
-    /// time, and before another one does, [`crate::Timing::handover`] has to pass. When this returns, nothing goes on here that needs
-    /// votes of the device that this node does not have.
+    /// Reports that this node holds the quorum device until `until` on its own clock or, with `None`, no longer holds it. At most
+    /// one node may hold the device at a time, and [`crate::Timing::handover`] must pass between holders. Once this returns,
+    /// nothing on this node relies on device votes that it does not have.
     pub fn set_device(&mut self, cx: &mut Cx<'_>, until: Option<Mono>) {
         self.look(cx);
         match (self.hold.until, until.filter(|until| *until > cx.now)) {
@@ -24,7 +24,7 @@ impl Node {
         self.go_on(cx);
     }
 
-    /// What the quorum device remembers: to be called before [`Node::set_device`] says that this node holds it.
+    /// Adopts the quorum device's record. Call this before [`Node::set_device`] reports that this node holds the device.
     pub fn recall(&mut self, cx: &mut Cx<'_>, memory: &[u8]) {
         self.look(cx);
         if let Some(stored) = hold::recalled(memory) {
@@ -34,7 +34,7 @@ impl Node {
         self.go_on(cx);
     }
 
-    /// The quorum device remembers an [`crate::Output::Remember`], and all before.
+    /// Reports that the quorum device has persisted an [`crate::Output::Remember`] and all earlier ones.
     pub fn remembered(&mut self, cx: &mut Cx<'_>, number: u64) {
         self.look(cx);
         let number = self.hold.remembered(number);
@@ -42,7 +42,8 @@ impl Node {
         self.go_on(cx);
     }
 
-    /// Lets go what its time is over for: the quorum device, and what groups may do. Before anything else: this node may have been paused.
+    /// Expires the quorum device's lease and the groups' lease. This must run before anything else, because the node may have
+    /// been paused.
     pub(crate) fn look(&mut self, cx: &mut Cx<'_>) {
         let late = cx.now.since(self.next_deadline());
         if late >= ha_fence::STANDSTILL {
@@ -69,17 +70,18 @@ impl Node {
         self.stored(cx, number);
     }
 
-    /// Who would have the votes of the quorum device if this node held it, and whether they would be enough.
+    /// Returns the partition that would get the quorum device's votes if this node held it, and whether those votes would
+    /// suffice.
     pub fn side(&self) -> Side {
         let members = self.view().into_iter().flat_map(|v| v.members.iter().map(|m| (m.id, m.incarnation)));
         let enough = self.takes_part() && self.arbiter.quorum.would_go_on(true);
-        // Where others were started with longer times, those hold, and their signs of life are rarer, too.
+        // If peers were started with longer timers, those apply, and their heartbeats are less frequent too.
         let slowest = self.links().iter().filter_map(|l| l.deadtime).max().unwrap_or_default();
         let handover = self.timing.handover() + slowest.saturating_sub(self.timing.timers.deadtime) * 2;
         Side { members: members.collect(), enough, handover }
     }
 
-    /// Whose hold of the quorum device the present view counts on.
+    /// Returns the holder of the quorum device that the current view relies on.
     pub fn device_holder(&self) -> Option<NodeId> {
         self.arbiter.holder()
     }

@@ -1,4 +1,4 @@
-//! What the node's parts say, and who hears of it.
+//! Routes the outputs of the node's components.
 
 use std::collections::BTreeSet;
 
@@ -59,10 +59,11 @@ impl Node {
         }
     }
 
-    /// Membership's messages arrive all, or the association ends: one that is not taken ends it.
+    /// Sends a membership message. Either all such messages arrive or the association ends, so a message that the link rejects
+    /// resets the link.
     pub(super) fn send_to(&mut self, cx: &mut Cx<'_>, to: NodeId, bytes: &[u8]) {
         match self.links.send(&mut link_cx(cx), to, bytes) {
-            // Membership hears of it, or has.
+            // The membership layer learns of a lost link anyway.
             Ok(()) | Err(SendError::Down(_)) => {}
             Err(why @ (SendError::Full(_) | SendError::TooLong(_))) => {
                 self.log(format!("[TOTEM] {why}: the link begins anew"));
@@ -81,7 +82,7 @@ impl Node {
             MembershipOutput::Persist { number, stored } => {
                 if self.hold.until.is_some() {
                     if self.arbiter.is_counted_on() {
-                        // The other members wait `storing` for this write. Give the device up while they still do.
+                        // The other members wait `storing` for this write. Release the device while they are still waiting.
                         self.hold.wait(cx.now, self.timing.storing / 2, number);
                     }
                     let memory = hold::memory(stored.clone());
@@ -97,7 +98,7 @@ impl Node {
             MembershipOutput::Deliver { group, from, bytes, place } if group == FENCE => {
                 if !self.evicted {
                     self.fence.delivered(fence_cx(cx), from, &bytes);
-                    // Here, so that all members of a group hear of it at the same place of the order.
+                    // Do this here, so that all members of a group learn of it at the same position in the total order.
                     self.groups.fenced(&self.fence, place);
                     self.pass_news();
                 }
@@ -142,7 +143,7 @@ impl Node {
         let quorate = view.quorate && !gives_up;
         self.log(words::component(quorate).into());
         for &(id, incarnation) in &view.left {
-            // One that does not answer, or has too few votes beside it, is left out though it is heard.
+            // A node that does not reply, or whose partition has too few votes, is left out even though it is heard.
             if let Some(until) = self.links.dead_at(id, incarnation) {
                 self.fence.acts(id, until);
             }
@@ -175,14 +176,14 @@ impl Node {
         }
     }
 
-    /// How this node of two fences the other one, which it has not met since it started.
+    /// Returns the policy for fencing the peer in a two-node cluster if this node has not met it since starting.
     fn alone(&self) -> Alone {
         let waits = self.conf.cman.wait_for_all == Some(true);
         let is_lower = self.conf.nodes.iter().all(|n| n.id >= self.me);
         Alone { patience: self.start.patience(is_lower).filter(|_| !waits) }
     }
 
-    /// For the next start.
+    /// Updates the mark that is persisted for the next start.
     fn keep_mark(&mut self, view: &View, quorate: bool) {
         self.outputs.extend(self.start.met(view).map(Output::Mark));
         let alone = view.active().all(|id| id == self.me);
@@ -195,7 +196,7 @@ impl Node {
         self.outputs.extend(mark.map(Output::Mark));
     }
 
-    /// Fencing runs in quorate views, and in a fence race.
+    /// Converts a view for the fencing layer, which runs in quorate views and in a fence race.
     pub(super) fn as_fencing_sees(&self, view: &View) -> View {
         let mut seen = view.clone();
         seen.quorate |= self.arbiter.is_in_race();
@@ -206,7 +207,7 @@ impl Node {
         seen
     }
 
-    /// Nobody expects them any more; all members find that, and one asks for it.
+    /// Stops expecting the votes of the nodes in `away`. All members do this, and the first one requests a new view.
     pub(super) fn give_up(&mut self, cx: &Cx<'_>, away: &BTreeSet<NodeId>) {
         let first = self.view().and_then(|v| v.active().next());
         if self.arbiter.quorum.give_up(away) && first == Some(self.me) {
@@ -273,9 +274,9 @@ impl Node {
             }
             ha_fence::Output::Broadcast(bytes) => self.said.push_back((FENCE, bytes)),
             ha_fence::Output::Fenced { node, incarnation, epoch } => {
-                // One asks for all of them.
+                // One member requests the new view on behalf of all.
                 let first = self.view().and_then(|v| v.active().next());
-                // What is proven of an earlier life says nothing about the one that was lost.
+                // Fencing an earlier incarnation proves nothing about the one that was lost.
                 let later = |l: &(NodeId, Incarnation)| l.0 == node && incarnation.is_some_and(|i| l.1 > i);
                 let survives = self.view().is_some_and(|v| v.left.iter().any(later));
                 if !survives && self.arbiter.fenced(node) && first == Some(self.me) {

@@ -1,4 +1,4 @@
-//! The node's groups, as those who use them see them ([`crate::group`]).
+//! The node's interface for the users of groups ([`crate::group`]).
 
 use std::time::Duration;
 
@@ -9,21 +9,21 @@ use super::{Node, is_own};
 use crate::group::{Groups, JoinError, SendError, VERSION, Wish};
 use crate::{Cx, Event};
 
-/// For how long members of groups may act.
+/// The period for which group members may act.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lease {
     until: Mono,
-    /// When the node wants to be called for the next one.
+    /// When the node must be called to renew the lease.
     pub renew: Mono,
 }
 
-/// So much of a deadtime may be used: two clocks do not go at the same rate.
+/// Returns the part of a deadtime that a lease may use, leaving a margin for clock drift.
 fn usable(deadtime: Duration) -> Duration {
     deadtime - deadtime / 50
 }
 
 impl Node {
-    /// Becomes a member of a group, as soon as this node may be one; what it hears comes as [`Event::News`].
+    /// Joins a group as soon as this node is admitted. The group's events arrive as [`Event::News`].
     pub fn join(&mut self, cx: &mut Cx<'_>, group: &str) -> Result<(), JoinError> {
         self.look(cx);
         if is_own(group) {
@@ -37,8 +37,8 @@ impl Node {
         Ok(())
     }
 
-    /// Sends to all members of the group, this node included, in the cluster's one order. It waits for a quorate view, and is
-    /// delivered once; a node that is evicted before that loses it.
+    /// Sends a message to all members of the group, including this node, in the cluster's total order. The message waits for a
+    /// quorate view and is delivered once. It is lost if this node is evicted first.
     pub fn send(&mut self, cx: &mut Cx<'_>, group: &str, message: &[u8]) -> Result<(), SendError> {
         self.look(cx);
         self.groups.send(group, message)?;
@@ -46,7 +46,7 @@ impl Node {
         Ok(())
     }
 
-    /// The user of the group has ended: nothing of it acts any more, here or on its way to storage.
+    /// Leaves a group. Its user must have stopped all activity, including I/O in flight to storage.
     pub fn part(&mut self, cx: &mut Cx<'_>, group: &str) {
         self.look(cx);
         self.groups.part(group);
@@ -54,7 +54,7 @@ impl Node {
         self.go_on(cx);
     }
 
-    /// The user of the group gave up all that it had before [`crate::group::News::Evicted`].
+    /// Confirms that the group's user has released everything that it held before [`crate::group::News::Evicted`].
     pub fn released(&mut self, cx: &mut Cx<'_>, group: &str) {
         self.look(cx);
         self.groups.release(group);
@@ -62,19 +62,19 @@ impl Node {
         self.go_on(cx);
     }
 
-    /// Groups that somebody on this node uses.
+    /// Returns the groups that are in use on this node.
     pub fn groups(&self) -> impl Iterator<Item = &str> {
         self.groups.used()
     }
 
-    /// Members of groups may act until then by this node's clock, if nothing else is heard: no other member of the view counts this node
-    /// as dead before. None: they may not act.
+    /// Returns the expiry of the lease on this node's clock, or `None` if group members may not act. No other member of the view
+    /// declares this node dead before that time. Further heartbeats extend it.
     pub fn acts_until(&self) -> Option<Mono> {
         self.lease.map(|lease| lease.until)
     }
 
-    /// Looks whether this node was paused while it was alone: nobody tells it whether others have begun without it meanwhile. It acts
-    /// again in a later view.
+    /// Checks whether this node was paused beyond its lease while it was alone. No peer would tell it if other nodes have started
+    /// without it in the meantime, so it acts again only in a later view.
     pub(super) fn look_at_lease(&mut self, cx: &Cx<'_>) {
         let over = self.lease.take_if(|lease| lease.until <= cx.now).is_some();
         if over && self.view().is_some_and(|v| v.active().all(|id| id == self.me)) {
@@ -84,17 +84,17 @@ impl Node {
         }
     }
 
-    /// Comes back without state once everybody here gave up what there was.
+    /// Rejoins without state once the driver and all group users have released theirs.
     pub(super) fn rejoin(&mut self, cx: &mut Cx<'_>) {
         if self.evicted && !self.holds && !self.groups.hold() {
             self.evicted = false;
             self.said.clear();
-            // Also those whose user has parted since: nobody else would take this node out of them.
+            // Include the groups whose user has left since the eviction, because nothing else would remove this node from them.
             let groups = self.membership.joined().filter(|group| !is_own(group));
             let groups: Vec<String> = groups.map(str::to_owned).collect();
             self.groups.reset();
             self.member(cx, |m, cx| {
-                // Those in use are joined again once this node is let in.
+                // The groups that are still in use are rejoined once this node is admitted.
                 groups.iter().for_each(|group| m.leave(cx, group));
                 m.reset(cx);
                 m.reconsider(cx);
@@ -102,7 +102,7 @@ impl Node {
         }
     }
 
-    /// Tells membership the next thing that the users of groups want. True where there was one.
+    /// Passes the next pending group operation to the membership layer. Returns whether it passed one.
     pub(super) fn go_on_with_groups(&mut self, cx: &Cx<'_>) -> bool {
         if self.evicted {
             return false;
@@ -133,7 +133,7 @@ impl Node {
         }
     }
 
-    /// Tells what follows for the groups.
+    /// Renews the lease and emits the resulting group events.
     pub(super) fn tell_groups(&mut self, now: Mono) {
         if self.groups.is_empty() {
             self.lease = None;

@@ -1,4 +1,4 @@
-//! The node as it is seen from outside.
+//! Read-only queries about the node.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,51 +16,51 @@ use crate::tally::Counts;
 use crate::{Cx, Timing, words};
 
 impl Node {
-    /// The present view.
+    /// Returns the current view.
     pub fn view(&self) -> Option<&View> {
         self.membership.view()
     }
 
-    /// This node is in a quorate view that nobody is changing, and takes part in it: only now anything may begin that needs
-    /// the quorum.
+    /// Whether this node is active in a quorate view that is not being changed. Work that needs quorum may start only while this
+    /// is true.
     pub fn is_active(&self) -> bool {
         self.membership.is_operational() && !self.evicted && self.way == Way::In
     }
 
-    /// It is as much a member as ever: one that leaves is, until the users of its groups have parted.
+    /// Whether this node is still a full member. A leaving node remains one until the users of its groups have left.
     pub(super) fn takes_part(&self) -> bool {
         matches!(self.way, Way::In | Way::Resigns(_) | Way::Parting) && !self.evicted
     }
 
-    /// This node.
+    /// Returns the local node's ID.
     pub fn me(&self) -> NodeId {
         self.me
     }
 
-    /// This node as it names itself to storage; with epoch 0 before it is in the cluster.
+    /// Returns the incarnation that this node presents to storage. Its epoch is 0 until the node has joined.
     pub fn life(&self) -> Life {
         let epoch = self.fence.since(self.me).unwrap_or_default();
         Life { cluster: self.conf.name.clone(), node: self.me, incarnation: self.incarnation, epoch }
     }
 
-    /// Whether that start of a node, and all before, take part in nothing any more. One that gave its state up is fenced for what
-    /// it was, and lives on.
+    /// Whether this start of a node and all earlier ones no longer take part in anything. A node that discarded its state is
+    /// fenced for its past membership, but keeps running under the same incarnation number.
     pub fn is_over(&self, node: NodeId, incarnation: Option<Incarnation>) -> bool {
         let member = self.view().and_then(|v| v.member(node));
         member.is_none_or(|m| incarnation.is_some_and(|last| last < m.incarnation))
     }
 
-    /// It is on its way out.
+    /// Whether the node is leaving the cluster.
     pub fn is_leaving(&self) -> bool {
         self.way != Way::In
     }
 
-    /// That node was let in by its devices, nobody fences it, and its cluster.conf does not contradict the cluster's.
+    /// Whether `node` has been unfenced, is not being fenced, and has no cluster.conf that contradicts the cluster's.
     pub fn is_usable(&self, node: NodeId) -> bool {
         self.fence.is_usable(node) && !self.configuration.is_odd(node)
     }
 
-    /// Votes, and whether this node may go on: it may not where the others do without it.
+    /// Returns the votes, and whether this node may continue. It may not if the other nodes continue without it.
     pub fn quorum(&self) -> Status {
         let status = self.arbiter.quorum.status();
         match &self.quorate {
@@ -69,12 +69,12 @@ impl Node {
         }
     }
 
-    /// Members whose votes no longer count, if that keeps this side from quorum.
+    /// Returns the members whose votes no longer count, if that keeps this partition from quorum.
     pub(crate) fn excluded_voters(&self) -> Vec<NodeId> {
         self.arbiter.quorum.excluded()
     }
 
-    /// What needs an operator on this node, one sentence each.
+    /// Returns the problems on this node that need an operator, one sentence each.
     pub fn problems(&self) -> Vec<String> {
         let refusals = self.refused_by.iter().map(|&peer| words::outdated(&self.name(peer), self.is_new));
         let unfence = self.fence.unfence_error().map(|why| {
@@ -83,37 +83,37 @@ impl Node {
         refusals.chain(unfence).collect()
     }
 
-    /// What it counted since it started.
+    /// Returns the node's counters since it started.
     pub fn counts(&self) -> Counts {
         self.tally.counts
     }
 
-    /// Messages of this node that are not delivered yet.
+    /// Returns the number of this node's undelivered messages.
     pub fn waiting(&self) -> usize {
         self.membership.waiting() + self.said.len()
     }
 
-    /// Datagrams that came from no peer: another cluster's, with another key, or noise.
+    /// Counts the datagrams that came from no peer: from another cluster, with another key, or garbage.
     pub fn foreign(&self) -> u64 {
         self.links.foreign()
     }
 
-    /// Handshakes that were computed: only who has the key brings a node to it.
+    /// Counts the handshakes computed. Only a sender that has the key can cause one.
     pub fn handshakes(&self) -> u64 {
         self.links.handshakes()
     }
 
-    /// Links to the others.
+    /// Returns the status of the links to the other nodes.
     pub fn links(&self) -> Vec<PeerStatus> {
         self.links.status()
     }
 
-    /// Whom somebody still has to make harmless.
+    /// Returns the nodes that still have to be fenced.
     pub fn victims(&self, cx: &Cx<'_>) -> Vec<Victim> {
         self.fence.victims(fence_cx(cx))
     }
 
-    /// What was fenced, the latest last.
+    /// Returns the fence history, oldest first.
     pub fn fence_history(&self) -> Vec<Record> {
         self.fence.history()
     }
@@ -123,27 +123,27 @@ impl Node {
         self.fence.has_seen(node)
     }
 
-    /// Why a node was fenced, is being fenced, or was not: a sentence each.
+    /// Explains why a node was fenced, is being fenced, or was not fenced, as a list of sentences.
     pub fn explain_fencing(&self, cx: &Cx<'_>, node: NodeId) -> Vec<String> {
         self.fence.explain(fence_cx(cx), node)
     }
 
-    /// The configuration that it goes by.
+    /// Returns the configuration in use.
     pub fn conf(&self) -> &ClusterConf {
         &self.conf
     }
 
-    /// Its times.
+    /// Returns the node's timers.
     pub fn timing(&self) -> Timing {
         self.timing
     }
 
-    /// The addresses of all nodes.
+    /// Returns the addresses of all nodes.
     pub fn addresses(&self) -> &BTreeMap<NodeId, Vec<SocketAddr>> {
         &self.addresses
     }
 
-    /// While a drill runs: how far it is.
+    /// Returns the progress of the fence drill, if one is running.
     pub fn drilling(&self) -> Option<DrillProgress> {
         self.fence.drilling().map(|(done, total)| DrillProgress { done, total })
     }
