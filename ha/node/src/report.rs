@@ -1,5 +1,5 @@
-//! What a node tells people: it follows the node's outputs for what the node itself does not keep (since when members are there,
-//! fencing's last lines), and answers the questions of [`crate::api`].
+//! Builds the replies to the requests in [`crate::api`]. It follows the node's outputs to track what the node itself does not
+//! keep: when members joined, and the latest fencing log lines.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -8,12 +8,12 @@ use base::{Incarnation, NodeId};
 use crate::api::{self, Cluster, FenceDomain, Path, QuorumDisk, Way};
 use crate::{Cx, Event, Node, Output, Standing, View};
 
-/// Lines that are kept.
+/// The maximum number of retained log lines.
 const LINES_MAX: usize = 1000;
-/// How fencing's lines begin.
+/// The prefix of fencing log lines.
 const FENCING: &str = "fenced: ";
 
-/// A member's coming.
+/// When a member joined.
 #[derive(Clone, Copy, Debug)]
 struct Since {
     incarnation: Incarnation,
@@ -21,20 +21,20 @@ struct Since {
     unix: u64,
 }
 
-/// See the module.
+/// The information that status replies need in addition to the node's own state.
 #[derive(Debug, Default)]
 pub struct Report {
     since: BTreeMap<NodeId, Since>,
     has_state: bool,
     lines: VecDeque<String>,
-    /// The quorum device, as it is now.
+    /// The current status of the quorum device.
     pub device: Option<QuorumDisk>,
-    /// What this machine lacks, as it is now: a sentence each.
+    /// This host's current problems, one sentence each.
     pub problems: Vec<String>,
 }
 
 impl Report {
-    /// To be called with each output of the node `me`, in order.
+    /// Records an output of the node `me`. Call this with every output, in order.
     pub fn follow(&mut self, me: NodeId, unix: u64, output: &Output) {
         match output {
             Output::Log(line) => {
@@ -53,7 +53,7 @@ impl Report {
         self.since.retain(|id, since| view.member(*id).is_some_and(|m| m.incarnation == since.incarnation));
         for m in &view.members {
             let now = Since { incarnation: m.incarnation, epoch: view.id.epoch.0, unix };
-            // Who has no state, or has to give it up, takes part from now on only.
+            // A member that is fresh or stale takes part only from now on.
             if m.standing == Standing::Continuing {
                 self.since.entry(m.id).or_insert(now);
             } else {
@@ -65,7 +65,7 @@ impl Report {
         self.has_state = kept || view.quorate && standing != Some(Standing::Stale);
     }
 
-    /// `cluster.status`
+    /// Builds the reply to `cluster.status`.
     pub fn cluster(&self, node: &Node) -> Cluster {
         let conf = node.conf();
         let configured = conf.nodes.iter().map(|n| n.id);
@@ -119,12 +119,12 @@ impl Report {
         }
     }
 
-    /// A sentence for `cluster.explain`, where there is a quorum device.
+    /// Returns a sentence about the quorum device for `cluster.explain`, if there is such a device.
     pub fn explain_device(&self) -> Option<String> {
         self.device.as_ref().map(|d| format!("Quorum device {}: {}.", d.device, d.state))
     }
 
-    /// `fence.status`
+    /// Builds the reply to `fence.status`.
     pub fn fencing(&self, cx: &Cx<'_>, node: &Node) -> FenceDomain {
         let view = node.view();
         FenceDomain {
@@ -135,13 +135,13 @@ impl Report {
         }
     }
 
-    /// `fence.log`
+    /// Builds the reply to `fence.log`.
     pub fn fence_log(&self) -> Vec<String> {
         self.lines.iter().cloned().collect()
     }
 }
 
-/// A node's addresses, as this node reaches them.
+/// Returns a node's addresses, and whether this node reaches each.
 fn paths(node: &Node, id: NodeId) -> Vec<Path> {
     let links = node.links();
     let link = links.iter().find(|l| l.id == id);
@@ -171,7 +171,7 @@ mod tests {
 
     const NOW: u64 = 1_234_567_890;
 
-    /// The first of the nodes, alone, for a minute: nobody else is there.
+    /// Runs the first node alone for a minute.
     fn alone(conf: ClusterConf) -> (Node, Report) {
         let mut entropy = SeededRandom::new(1);
         let (mut now, me) = (Mono::default() + Duration::from_secs(1), NodeId(1));

@@ -1,21 +1,23 @@
-//! What a node knows at its start of those that it does not find.
+//! Decides how a starting node treats the nodes that it does not find.
 //!
-//! Nodes that were stopped in order, or that it left behind when it was, are probably only slower: they are waited for longer. That is no
-//! proof that they are harmless, since they may have run without this node meanwhile.
+//! Nodes that were shut down gracefully, or that were still running when this node was, are probably just slow to start, so this
+//! node waits longer for them. That does not prove that they are down, because they may have run without this node in the
+//! meantime.
 //!
-//! Where one of two nodes (`two_node`) starts alone, the other one may be off, or cut off and quorate. So it is fenced first, as RHCS does, and only by what turns it off: storage that
-//! refuses it would leave it its quorum. Two nodes that start without hearing each other must not shoot at the same time, and one
-//! that is back after it was fenced must not shoot at the one that goes on. What each knew last decides:
+//! If one node of a `two_node` cluster starts alone, its peer may be off, or may be cut off and quorate. The node therefore
+//! fences its peer first, as RHCS does. It uses only power fencing, because storage fencing would leave the peer quorate. Two
+//! nodes that start without hearing each other must not fence each other simultaneously, and a node that returns after being
+//! fenced must not fence the survivor. Each node's last known state decides:
 //!
-//! | its last life ended | then it |
+//! | the node's last incarnation ended | the node then |
 //! |---|---|
-//! | alone and quorate | fences the other one, which was fenced or had left |
-//! | together with the other one | does so later, the higher node after the lower one |
-//! | after it had lost the other one, and had not fenced it | waits: the other one probably goes on |
-//! | before it ever had quorum | waits: the other one is perhaps being set up |
+//! | alone and quorate | fences its peer, which had been fenced or had left |
+//! | together with its peer | fences its peer after a delay, the higher node later than the lower one |
+//! | after it had lost its peer, without having fenced it | waits, because the peer has probably continued |
+//! | before it ever had quorum | waits, because the peer may still be being set up |
 //!
-//! Who waits goes on when the other one comes, or a person says that it is off (`fence_ack_manual`). Where nodes shoot at each other
-//! all the same, since the network between them stays cut, each waits longer after every fall.
+//! A waiting node continues when its peer joins, or when an operator confirms that the peer is off (`fence_ack_manual`). If the
+//! nodes keep fencing each other anyway because the network stays partitioned, each waits longer after every unclean shutdown.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,36 +26,36 @@ use base::cluster::View;
 use base::{Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// The head start of a node that was alone before one that was not, and of the lower of two before the higher one: more than what
-/// machines that get power at the same time differ by.
+/// The head start of a node that was alone over one that was not, and of the lower node over the higher one. It exceeds the
+/// difference in boot time between hosts that are powered on together.
 const HEAD_START: Duration = Duration::from_secs(20);
-/// After a second fall, and at most; it doubles with each.
+/// The delay after a second unclean shutdown in a row, and its maximum. It doubles each time.
 const REST: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
 
-/// What a node of two saw last.
+/// The last state that a node of a two-node cluster saw.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Last {
-    /// It was never quorate.
+    /// The node was never quorate.
     #[default]
     Nothing,
-    /// Both, quorate.
+    /// Both nodes were in a quorate view.
     Both,
-    /// Itself, quorate.
+    /// The node was alone and quorate.
     Alone,
-    /// The other one was lost, and not fenced yet.
+    /// The peer was lost and had not been fenced yet.
     #[serde(rename = "feud")]
     Race,
 }
 
-/// What is kept for the next start.
+/// The information that is persisted for the node's next start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
-    /// What it saw last.
+    /// The last state that the node saw.
     pub last: Last,
-    /// Lives in a row, this one included, that end alone and without a good-bye if they end now.
+    /// The number of consecutive incarnations that ended uncleanly while alone, counting this one as if it ended now.
     pub falls: u32,
-    /// Nodes from which this one parted with a good-bye, theirs or its own, and which it has not met since.
+    /// The nodes that were separated from this one by a clean leave on either side, and that it has not met since.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub parted: BTreeSet<NodeId>,
     /// A peer has seen this incarnation of the node before it was reinstalled: the next start must use a later one.
@@ -62,8 +64,8 @@ pub struct Mark {
 }
 
 impl Mark {
-    /// How long it waits at its start, beyond what all wait, before it fences the other one; none: until that comes, or somebody
-    /// says that it is off.
+    /// Returns how long a starting node waits, in addition to the usual delay, before it fences its peer. With `None`, it waits
+    /// until the peer joins or an operator confirms that it is off.
     pub(crate) fn patience(&self, is_lower: bool) -> Option<Duration> {
         let rest = REST.0 * 2u32.pow(self.falls.saturating_sub(2).min(10));
         let rest = if self.falls < 2 { Duration::ZERO } else { rest.min(REST.1) };
@@ -76,14 +78,14 @@ impl Mark {
     }
 }
 
-/// The marks of the life before, and of this one.
+/// The marks of the previous incarnation and of this one.
 #[derive(Clone, Debug)]
 pub(crate) struct Start {
     before: Mark,
     now: Mark,
-    /// Falls until this life.
+    /// The number of consecutive unclean shutdowns before this incarnation.
     falls: u32,
-    /// It was in no quorate view since then.
+    /// Whether the node has not been in a quorate view since it started.
     begins: bool,
 }
 
@@ -93,12 +95,12 @@ impl Start {
         Start { now: before.clone(), before, falls, begins: true }
     }
 
-    /// See [`Mark::patience`]. Who gave its state up was fenced, and the other one goes on.
+    /// See [`Mark::patience`]. A node that has discarded its state gets `None`, because it was fenced and its peer has continued.
     pub fn patience(&self, is_lower: bool) -> Option<Duration> {
         self.before.patience(is_lower).filter(|_| self.begins)
     }
 
-    /// Another view is there. Gives what is to be kept now, where that changed.
+    /// Records a new view. Returns the mark to persist, if it has changed.
     pub fn viewed(&mut self, last: Option<Last>) -> Option<Mark> {
         let last = last?;
         self.begins = false;
@@ -109,7 +111,7 @@ impl Start {
         self.keep(Mark { last, falls, ..self.now.clone() })
     }
 
-    /// Nodes came or went.
+    /// Records that nodes have joined or left.
     pub fn met(&mut self, view: &View) -> Option<Mark> {
         let mut mark = self.now.clone();
         mark.parted.extend(&view.left_cleanly);
@@ -117,7 +119,7 @@ impl Start {
         self.keep(mark)
     }
 
-    /// A node that did not come was not only slower.
+    /// Records that a missing node was fenced, so it was not just slow.
     pub fn fenced(&mut self, node: NodeId) -> Option<Mark> {
         let mut mark = self.now.clone();
         mark.parted.remove(&node);
@@ -130,7 +132,7 @@ impl Start {
         self.keep(Mark { used_incarnation, ..self.now.clone() })
     }
 
-    /// It says good-bye to these.
+    /// Records that this node is leaving `others` cleanly.
     pub fn left(&mut self, others: impl IntoIterator<Item = NodeId>) -> Option<Mark> {
         let mut mark = Mark { falls: 0, ..self.now.clone() };
         mark.parted.extend(others);
@@ -169,7 +171,7 @@ mod tests {
         assert_eq!(next(&both, &[Last::Race], true).patience(true), None);
         let alone = next(&both, &[Last::Both, Last::Race, Last::Alone], false);
         assert_eq!(alone.patience(false), Some(Duration::ZERO));
-        // It came again and again, and was alone each time.
+        // The node restarts repeatedly, and is alone each time.
         let mut mark = alone;
         let rests = [60, 120, 240, 480, 960, 1920, 3600, 3600];
         for seconds in rests {

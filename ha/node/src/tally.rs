@@ -1,4 +1,4 @@
-//! What a node counts for its operators.
+//! A node's counters for operators.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,53 +7,53 @@ use base::{Mono, NodeId};
 
 use crate::{Run, Verb, View};
 
-/// Counted since the node started.
+/// Counters since the node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Views that were installed.
+    /// The number of installed views.
     pub views: u64,
-    /// From the last sign of life of the node that was lost last to the quorate view without it.
+    /// For the most recently lost node, the time from its last heartbeat to the quorate view without it.
     pub failover: Option<Duration>,
-    /// Messages to groups that this node delivered, fencing's own included.
+    /// The number of group messages that this node has delivered, including fencing messages.
     pub messages: u64,
-    /// Fence devices that this node asked to make a node harmless.
+    /// The number of device requests that this node has made to fence a node.
     pub fence_attempts: u64,
-    /// Of these, how many failed.
+    /// The number of those requests that failed.
     pub fence_failures: u64,
 }
 
-/// See the module.
+/// Maintains the counters from the node's events.
 #[derive(Debug, Default)]
 pub(crate) struct Tally {
     pub counts: Counts,
-    /// When each node that is silent or gone was heard last.
+    /// When each silent or lost node was last heard.
     heard: BTreeMap<NodeId, Mono>,
-    /// Devices that were asked and have not answered yet.
+    /// The device requests that are outstanding.
     asked: BTreeSet<u64>,
 }
 
 impl Tally {
-    /// A node has been silent for so long.
+    /// Records that a node has been silent for the given time.
     pub fn late(&mut self, now: Mono, node: NodeId, silent: Duration) {
         let silent = u64::try_from(silent.as_nanos()).unwrap_or(u64::MAX);
         self.heard.insert(node, Mono::from_nanos(now.as_nanos().saturating_sub(silent)));
     }
 
-    /// There is no link to it any more. Where it had been silent, `dead` after its last sign of life.
+    /// Records that the link to a node has ended. If the node fell silent, this happens `dead` after its last heartbeat.
     pub fn down(&mut self, now: Mono, node: NodeId, dead: Duration) {
         let heard = self.heard.entry(node).or_insert(now);
-        // It was late once, and heard again since.
+        // The node was late earlier, and has been heard since.
         if now.since(*heard) > dead * 2 {
             *heard = now;
         }
     }
 
-    /// It is there again.
+    /// Records that the link to a node is up again.
     pub fn up(&mut self, node: NodeId) {
         self.heard.remove(&node);
     }
 
-    /// Another view is there.
+    /// Records a new view.
     pub fn viewed(&mut self, now: Mono, view: &View) {
         self.counts.views += 1;
         if !view.quorate {
@@ -64,7 +64,7 @@ impl Tally {
         self.counts.failover = heard.map(|at| now.since(at)).or(self.counts.failover);
     }
 
-    /// A device is asked.
+    /// Records a device request.
     pub fn asked(&mut self, run: &Run) {
         if matches!(run.verb, Verb::Off | Verb::Reboot) {
             self.counts.fence_attempts += 1;
@@ -72,7 +72,7 @@ impl Tally {
         }
     }
 
-    /// It has answered.
+    /// Records a device's result.
     pub fn answered(&mut self, id: u64, success: bool) {
         if self.asked.remove(&id) && !success {
             self.counts.fence_failures += 1;

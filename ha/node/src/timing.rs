@@ -1,4 +1,4 @@
-//! Times: those of cluster.conf, defaults where it is silent, and what follows for a failover.
+//! The node's timers: those from cluster.conf, their defaults, and the resulting failover budget.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,43 +6,45 @@ use std::time::Duration;
 use ha_conf::ClusterConf;
 use ha_link::Timers;
 
-/// How long a change is waited for to be complete.
+/// How long connectivity may settle before a view change.
 const SETTLE: Duration = Duration::from_millis(10);
-/// How long a round of agreement may take; it holds two writes to stable storage on each member.
+/// The timeout for a round of agreement, which includes two writes to stable storage on each member.
 const CONSENSUS: Duration = Duration::from_millis(200);
-/// How long such a write may take until the others go on without the member: a busy disk is no reason to be fenced.
+/// How long such a write may take before the others continue without the member. A busy disk is no reason to be fenced.
 const STORING: Duration = Duration::from_secs(2);
 
-/// Signs of life come at least so often, whatever the token is: a path that fails is left after a few that are missing.
+/// The maximum default heartbeat interval, whatever the token is, because a failed path is abandoned only after a few missed
+/// heartbeats.
 const KEEPALIVE_MAX: Duration = Duration::from_millis(250);
-/// How long a node that just started waits for others where the file says nothing, at most.
+/// The maximum default time for which a newly started node waits for others.
 const JOIN_MAX: Duration = Duration::from_secs(2);
 
-/// All times of a node.
+/// All timers of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Signs of life.
+    /// The heartbeat timers.
     pub timers: Timers,
-    /// A round of agreement.
+    /// The timeout for a round of agreement.
     pub consensus: Duration,
-    /// A write to stable storage within it.
+    /// The timeout for a write to stable storage during a round.
     pub storing: Duration,
-    /// How long a change of members is waited for to be complete.
+    /// How long connectivity may settle before a view change.
     pub settle: Duration,
-    /// How long a node that just started waits for others.
+    /// How long a newly started node waits for others.
     pub join: Duration,
-    /// Between a node's failure and its fencing.
+    /// The delay between a node's failure and its fencing.
     pub post_fail_delay: Duration,
 }
 
 impl Timing {
-    /// Those of a configuration. Where it says nothing, a silent node is dead after cman's token: who comes from RHCS has machines that
-    /// stand still for a second now and then.
+    /// Derives the timers from a configuration. By default, a silent node is dead after cman's token timeout, because hosts that
+    /// come from RHCS may stall for a second now and then.
     pub fn of(conf: &ClusterConf) -> Timing {
         let ms = |value: Option<u32>| value.map(|ms| Duration::from_millis(u64::from(ms.max(1))));
         let given = &conf.timers;
         let deadtime = Duration::from_millis(given.dead_after().into());
-        // What a node may do counts from the signs of life that the others have heard: a rare one would leave it no time.
+        // A node's lease runs from the last heartbeat that its peers received, so infrequent heartbeats would leave it no time to
+        // act.
         let keepalive = ms(given.keepalive.map(|keepalive| keepalive.min(given.keepalive_max())));
         let keepalive = keepalive.unwrap_or((deadtime / 10).min(KEEPALIVE_MAX));
         let warntime = ms(given.warntime).unwrap_or(deadtime / 2);
@@ -58,14 +60,14 @@ impl Timing {
         }
     }
 
-    /// How long the other members of a view go on at most after the holder of the quorum device let go, or fell silent: until
-    /// they hear of it, perhaps at the second try, or lose their links to it. Releases before this one send signs of life ten times
-    /// in a deadtime.
+    /// Returns the longest time for which a view's other members continue after the quorum device's holder has released it or
+    /// fallen silent. They stop when they are told, possibly on the second attempt, or when they lose their links to the holder.
+    /// Earlier releases send ten heartbeats per deadtime.
     pub fn handover(&self) -> Duration {
         self.timers.deadtime + self.timers.keepalive.max(self.timers.deadtime / 10) * 2
     }
 
-    /// What a failover takes at most.
+    /// Returns the upper bound on a failover's duration.
     pub fn budget(&self) -> Budget {
         Budget {
             detection: self.timers.deadtime + self.timers.keepalive,
@@ -75,20 +77,20 @@ impl Timing {
     }
 }
 
-/// How long the survivors need after one node died, with links and disks that work: the sum, and then what its fence device
-/// takes.
+/// How long the survivors need after one node has died, assuming that links and disks work. The total is the sum of the fields
+/// plus the time that the fence device takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
-    /// Until its silence counts as death.
+    /// The time until the silent node is declared dead.
     pub detection: Duration,
-    /// Until there is a view without it.
+    /// The time until there is a view without the node.
     pub agreement: Duration,
-    /// Until fencing begins.
+    /// The delay before fencing begins.
     pub post_fail_delay: Duration,
 }
 
 impl Budget {
-    /// Until there is a view without the dead node.
+    /// Returns the total time until there is a view without the dead node.
     pub fn view(&self) -> Duration {
         self.detection + self.agreement
     }

@@ -1,4 +1,4 @@
-//! What passes between a node and what drives it.
+//! The inputs and outputs that pass between a node and its driver.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,104 +15,105 @@ use crate::Mark;
 use crate::configuration::{Change, ConfigurationJob, File, Objection};
 use crate::group::News;
 
-/// What every call gets from outside.
+/// The context that every call receives.
 pub struct Cx<'a> {
-    /// Now.
+    /// The current monotonic time.
     pub now: Mono,
-    /// Now by the calendar, seconds since 1970: for histories, nothing is decided by it.
+    /// The wall-clock time in seconds since 1970. It is used only for histories, never for decisions.
     pub unix: u64,
-    /// Unpredictable bytes.
+    /// A source of unpredictable random bytes.
     pub entropy: &'a mut dyn Entropy,
 }
 
-/// How a node is set up.
+/// The initial configuration and state of a node.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// Which of the configured nodes this is.
+    /// The local node.
     pub me: NodeId,
-    /// Its present life: greater than all before, and on stable storage already.
+    /// The node's incarnation, which must be higher than all earlier ones and already persisted.
     pub incarnation: Incarnation,
     /// The cluster's key.
     pub key: ClusterKey,
-    /// cluster.conf.
+    /// The parsed cluster.conf.
     pub conf: ClusterConf,
-    /// The addresses of every configured node, this one included, in the order of its names.
+    /// The addresses of every configured node, including this one, in the order of its names.
     pub addresses: BTreeMap<NodeId, Vec<SocketAddr>>,
-    /// What was on stable storage.
+    /// The state read from stable storage.
     pub stored: Stored,
-    /// And what was beside it for this start.
+    /// The mark that the previous incarnation persisted for this start.
     pub mark: Mark,
-    /// The text of cluster.conf, and what was beside it.
+    /// The text of cluster.conf and its accompanying record.
     pub file: File,
 }
 
-/// What the driver does next, in order.
+/// An action for the driver to perform. Actions must be performed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Put this on stable storage in place of what was there, then call `persisted` with the number.
+    /// Replace the state on stable storage, then call `persisted` with the number.
     Persist {
-        /// Comes back.
+        /// The number to pass to `persisted`.
         number: u64,
-        /// What.
+        /// The state to write.
         stored: Stored,
     },
-    /// Put this beside what is on stable storage, for the next start. Nothing waits for it.
+    /// Persist the mark alongside the state, for the next start. Nothing waits for this write.
     Mark(Mark),
-    /// Have the quorum device, which this node holds, remember this in place of what it did, then call `remembered` with the
-    /// number. At most [`ha_quorum::disk::MEMORY_BYTES_MAX`] bytes.
+    /// Replace the record on the quorum device, which this node holds, then call `remembered` with the number. The record has at
+    /// most [`ha_quorum::disk::MEMORY_BYTES_MAX`] bytes.
     Remember {
-        /// Comes back.
+        /// The number to pass to `remembered`.
         number: u64,
-        /// What.
+        /// The record to write.
         memory: Vec<u8>,
     },
-    /// Ask a fence device; `device_done` with the same id follows, however late.
+    /// Run a fence device. The driver must eventually call `device_done` with the same ID, however late.
     Run(Run),
-    /// Look up names, or write cluster.conf; `configured` with the same number follows.
+    /// Resolve names or write cluster.conf, then call `configured` with the same number.
     Configure(ConfigurationJob),
-    /// How a wish for another cluster.conf ended ([`crate::Node::propose`]).
+    /// The outcome of a proposed cluster.conf ([`crate::Node::propose`]).
     Answer {
-        /// Whose.
+        /// The proposal's ticket.
         ticket: u64,
-        /// What changed, or why nothing did.
+        /// What changed, or why the proposal was not adopted.
         result: Result<Change, Objection>,
     },
-    /// Something that those who use the cluster want to know.
+    /// An event for the users of the cluster.
     Event(Event),
-    /// A line for the log.
+    /// A log line.
     Log(String),
 }
 
-/// What a fence device is to do.
+/// A request to a fence device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// Comes back.
+    /// The ID to pass to `device_done`.
     pub id: u64,
     /// The device's name.
     pub device: String,
-    /// Its parameters; `agent` says what runs.
+    /// The device's parameters. `agent` selects what runs.
     pub parameters: Parameters,
-    /// What to do.
+    /// The action to perform.
     pub verb: Verb,
-    /// About whom.
+    /// The target node.
     pub node: NodeId,
-    /// For the storage: it refuses each life of the node that came at this epoch or before, and does nothing for a node that
-    /// it refuses itself.
+    /// For storage fencing: the storage refuses every incarnation of the node that joined at or before this epoch. It rejects
+    /// requests from a node that it has fenced.
     pub epoch: Epoch,
-    /// For the storage, too: later incarnations are not meant, whatever epoch they name; none: all are.
+    /// For storage fencing: later incarnations are unaffected, whatever epoch they claim. `None` covers all incarnations.
     pub incarnation: Option<Incarnation>,
-    /// Power fencing: the node has to be off then. An agent that only cuts it off from storage or network fails, and does nothing.
+    /// Whether the node must end up powered off. An agent that only cuts off storage or the network then fails without doing
+    /// anything.
     pub power: bool,
-    /// This node, as it names itself to storage: one that is refused there itself may not fence others.
+    /// The incarnation that this node presents to storage. A node that the storage refuses may not fence others.
     pub by: Life,
-    /// A longer time is a failure.
+    /// The timeout, after which the request counts as failed.
     pub limit: Duration,
     /// For `fence_scsi`: the keys of the other nodes. `None` stands for a node's default key.
     pub other_keys: Vec<(NodeId, Option<String>)>,
 }
 
 impl Run {
-    /// The latest life that is to end, as storage understands it.
+    /// Returns the latest incarnation to fence, in the form that storage uses.
     pub fn last(&self) -> Life {
         Life {
             cluster: self.by.cluster.clone(),
@@ -123,54 +124,53 @@ impl Run {
     }
 }
 
-/// What happened in the cluster.
+/// A cluster event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The view is being replaced: from here on nobody begins anything that needs the quorum, until the next [`Event::View`]
-    /// that is quorate.
+    /// The view is being replaced. Nothing that needs quorum may start until the next quorate [`Event::View`].
     Interrupted,
-    /// Another view.
+    /// A new view is installed.
     View(View),
-    /// Whether this side may go on changed.
+    /// This partition has gained or lost quorum.
     Quorum {
-        /// It may.
+        /// Whether the partition has quorum.
         quorate: bool,
-        /// In words: the votes.
+        /// A description of the votes.
         why: String,
     },
-    /// This life of a node can do nothing any more: what it had may be taken over, in a quorate view.
+    /// This incarnation of a node is fenced. Its resources may be taken over in a quorate view.
     Fenced {
-        /// Who.
+        /// The fenced node.
         node: NodeId,
-        /// Which life; none where it was never seen since the cluster started.
+        /// The fenced incarnation, or `None` if the node has not been seen since the cluster started.
         incarnation: Option<Incarnation>,
-        /// When that life came.
+        /// The epoch at which that incarnation joined.
         epoch: Epoch,
     },
     /// The node may be used from now on.
     Unfenced {
-        /// Who.
+        /// The unfenced node.
         node: NodeId,
-        /// Which life.
+        /// The node's incarnation.
         incarnation: Incarnation,
-        /// When that life came: it names this epoch to the storage for as long as it lasts.
+        /// The epoch at which it joined. The node presents this epoch to storage until it leaves or is evicted.
         epoch: Epoch,
     },
-    /// Others went on without this node: it gives up all that it has from the cluster (services, locks, mounts), then
-    /// [`crate::Node::gave_up`] is called. It takes part in nothing until then.
+    /// The other nodes have continued without this one. It must release everything that it holds in the cluster (services, locks,
+    /// mounts) and then call [`crate::Node::gave_up`]. Until then, it takes part in nothing.
     Evicted {
-        /// In words.
+        /// A human-readable reason.
         why: String,
     },
-    /// What a member of a group hears ([`crate::Node::join`]).
+    /// An event for a member of a group ([`crate::Node::join`]).
     News {
-        /// Which group.
+        /// The group's name.
         group: String,
-        /// What.
+        /// The event.
         news: News,
     },
-    /// The end of a drill.
+    /// The results of a finished fence drill.
     Drilled(Vec<Check>),
-    /// The node left the cluster, and everybody who could be reached knows. There is no way back in this life.
+    /// The node has left the cluster, and all reachable nodes know. This incarnation cannot rejoin.
     Left,
 }

@@ -1,4 +1,4 @@
-//! Log lines in the words that operators of openais, cman and heartbeat know.
+//! Log lines in the wording that operators know from openais, cman and Heartbeat.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,14 +9,14 @@ use ha_membership::{Standing, View};
 
 type Addresses = BTreeMap<NodeId, Vec<SocketAddr>>;
 
-/// `r(0) ip(192.168.12.240)`, one ring for each address.
+/// Formats a node's addresses like `r(0) ip(192.168.12.240)`, with one ring per address.
 fn rings(addresses: &Addresses, node: NodeId) -> String {
     let all = addresses.get(&node).into_iter().flatten().enumerate();
     let rings: Vec<String> = all.map(|(n, a)| format!("r({n}) ip({})", a.ip())).collect();
     rings.join(" ")
 }
 
-/// What changed from the view before to this one.
+/// Describes the changes from the previous view to this one.
 pub(crate) fn configuration(
     addresses: &Addresses,
     before: &[(NodeId, Incarnation)],
@@ -39,7 +39,7 @@ pub(crate) fn configuration(
     lines
 }
 
-/// Whether this side may go on.
+/// Returns the line that says whether this partition provides service.
 pub(crate) fn component(quorate: bool) -> &'static str {
     if quorate {
         "[SYNC] This node is within the primary component and will provide service."
@@ -48,7 +48,7 @@ pub(crate) fn component(quorate: bool) -> &'static str {
     }
 }
 
-/// Quorum came or went.
+/// Formats the line for gaining or losing quorum.
 pub(crate) fn quorum(quorate: bool, why: &str) -> String {
     if quorate {
         format!("[CMAN] quorum regained, resuming activity: {why}")
@@ -57,16 +57,16 @@ pub(crate) fn quorum(quorate: bool, why: &str) -> String {
     }
 }
 
-/// Why a node has no quorum that can store nothing.
+/// The reason why a node whose stable storage hangs has no quorum.
 pub(crate) const STUCK: &str =
     "the stable storage of this node does not answer, so that it takes part in nothing";
 
-/// A sign of life that did not come in time.
+/// Formats the warning about a late heartbeat.
 pub(crate) fn late(name: &str, silent: Duration) -> String {
     format!("heartbeat: WARN: Late heartbeat: Node {name}: interval {} ms", silent.as_millis())
 }
 
-/// A node that goes by a cluster.conf of before: the times of totem hold from its next start on.
+/// Formats the line about a peer that was started with an earlier cluster.conf. New totem timers apply only from its next start.
 pub(crate) fn slower(name: &str, deadtime: Duration) -> String {
     format!(
         "[TOTEM] {name} was started with a longer token: until it is started again, its silence counts as death after {} ms",
@@ -74,7 +74,7 @@ pub(crate) fn slower(name: &str, deadtime: Duration) -> String {
     )
 }
 
-/// Why this node gives its state up.
+/// Returns the reason why this node discards its state.
 pub(crate) fn stale(standing: Standing) -> &'static str {
     match standing {
         Standing::Stale => {
@@ -86,7 +86,7 @@ pub(crate) fn stale(standing: Standing) -> &'static str {
     }
 }
 
-/// A start of a node that is not later than one that was seen.
+/// Formats the line about a peer whose incarnation is not later than one already seen.
 pub(crate) fn refused(name: &str, incarnation: Incarnation, latest: Incarnation) -> String {
     format!(
         "[TOTEM] {name} is refused: it calls as start {}, and start {} was seen already. Its /var/lib/plinth/cluster/state is an \
@@ -95,7 +95,7 @@ pub(crate) fn refused(name: &str, incarnation: Incarnation, latest: Incarnation)
     )
 }
 
-/// `peer` has seen a later incarnation of this node.
+/// Formats the problem that `peer` has seen a later incarnation of this node.
 pub(crate) fn outdated(peer: &str, is_new: bool) -> String {
     let (cause, repair) = if is_new {
         ("this node was reinstalled while its clock was behind", "")

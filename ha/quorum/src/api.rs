@@ -1,4 +1,4 @@
-//! The data of quorum.
+//! The data types for quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,98 +6,99 @@ use base::NodeId;
 pub use base::cluster::Case;
 use serde::{Deserialize, Serialize};
 
-/// Who votes, agreed by a quorate view.
+/// The set of voters, as agreed by a quorate view.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Voters {
-    /// Grows with each quorate view.
+    /// Increases with each quorate view.
     pub generation: u64,
-    /// Votes of each node that counts.
+    /// The votes of each node that counts.
     pub votes: BTreeMap<NodeId, u32>,
-    /// Votes of the quorum device; 0 where there is none.
+    /// The quorum device's votes, or 0 if there is no device.
     pub device: u32,
-    /// Expected votes where somebody set them, device included.
+    /// The expected votes, including the device's, if they were set explicitly.
     pub expected: Option<u32>,
-    /// Nodes of the configuration whose votes do not count: fenced, or gone by their own wish.
+    /// The configured nodes whose votes do not count, because they were fenced or left voluntarily.
     pub out: BTreeSet<NodeId>,
 }
 
 impl Voters {
-    /// Whether the node's votes were taken out.
+    /// Whether the node's votes were removed from the count.
     pub(crate) fn excludes(&self, node: NodeId) -> bool {
         self.out.contains(&node) && !self.votes.contains_key(&node)
     }
 }
 
-/// `cman_tool expected -e`: only who is here is expected.
+/// A manual override from `cman_tool expected -e`, after which only the present nodes are expected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ByHand {
-    /// Expected votes: at least those that were here.
+    /// The expected votes, which are at least those that were present.
     pub expected: u32,
-    /// It was said where there was no quorum, so that it decides whether there is. Elsewhere it only says who votes from the
-    /// next view on: the nodes that it was said to may lose each other before that.
+    /// Whether the override was set without quorum, so that it decides whether there is quorum. Otherwise it only determines the
+    /// voters from the next view on, because the nodes that received it may lose each other before then.
     pub decides: bool,
 }
 
-/// What a node knows of voters, on stable storage.
+/// A node's persisted knowledge of the voters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Known {
-    /// Those of the last quorate view that is known to have been there.
+    /// The voters of the last quorate view that is known to have been installed.
     pub settled: Voters,
-    /// Those of later ones that were accepted, and may have been.
+    /// The voters of later views that were accepted and may have been installed.
     pub attempts: Vec<Voters>,
-    /// Expected votes that somebody set by hand, until the next quorate view.
+    /// The manual override of the expected votes, which lasts until the next quorate view.
     pub by_hand: Option<ByHand>,
-    /// Nodes that know nothing, where others do: they are new, or have lost what they had stored, and cannot say what they took
-    /// part in, until there is quorum again.
+    /// The nodes that have no stored state although others do. They are new or have lost their storage, so until there is quorum
+    /// again they cannot report which views they took part in.
     pub forgot: BTreeSet<NodeId>,
 }
 
-/// How votes are counted.
+/// The configured rules for counting votes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// Votes of all configured nodes.
+    /// The votes of all configured nodes.
     pub votes: BTreeMap<NodeId, u32>,
-    /// Votes of the quorum device; 0 where there is none.
+    /// The quorum device's votes, or 0 if there is no device.
     pub device: u32,
-    /// `expected_votes`, where it is given and other than the sum.
+    /// `expected_votes`, if it is configured and differs from the sum.
     pub expected: Option<u32>,
-    /// Two nodes without a device: the survivor goes on once it has fenced the other one.
+    /// Two nodes without a device: the survivor continues once it has fenced its peer.
     pub two_node: bool,
-    /// After all nodes were off, quorum needs all of them once, or somebody who says that the others are off.
+    /// After all nodes have been down, quorum needs all of them to be present once, or an operator's confirmation that the
+    /// missing ones are off.
     pub wait_for_all: bool,
-    /// Half of the votes are enough for the side with the lowest voter.
+    /// Exactly half of the votes suffice for the partition that has the lowest voter.
     pub auto_tie_breaker: bool,
-    /// Votes of nodes that were fenced or left cleanly are not expected any more.
+    /// Whether the votes of nodes that were fenced or left cleanly are no longer expected.
     pub lower: bool,
 }
 
-/// What follows for a view.
+/// The quorum decision for a view.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ruling {
-    /// It may go on.
+    /// Whether the view has quorum.
     pub quorate: bool,
-    /// It may not go on yet, but may fence who is missing.
+    /// Whether the view may fence the missing nodes, even if it has no quorum yet.
     pub may_fence: bool,
-    /// It just started, and may go on since who is missing is proven harmless. That one may have been in later views than anybody
-    /// here knows of.
+    /// Whether the view has just started and is quorate because the missing node is proven fenced. That node may have been in
+    /// later views than any member knows of.
     pub outlives: bool,
-    /// What all of its members know from then on.
+    /// The encoded state that all members of the view adopt.
     pub knowledge: Vec<u8>,
 }
 
-/// As cman_tool shows it.
+/// The quorum status, as cman_tool shows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// This side may go on.
+    /// Whether this partition has quorum.
     pub quorate: bool,
-    /// Expected votes, device included.
+    /// The expected votes, including the device's.
     pub expected: u32,
-    /// Votes of the device, where one is configured; 0 while it votes for nobody here.
+    /// The device's votes, if one is configured. The value is 0 while this partition does not hold it.
     pub device: Option<u32>,
-    /// Votes present, device included.
+    /// The votes present, including the device's.
     pub total: u32,
-    /// Votes that are needed.
+    /// The votes needed for quorum.
     pub quorum: u32,
-    /// In words: why there is quorum, or why not, and what would bring it.
+    /// A description of why there is or is not quorum, and what would restore it.
     pub why: String,
 }

@@ -1,4 +1,4 @@
-//! For tests/fuzz: what members know of voters, made up.
+//! A fuzz target for tests/fuzz: arbitrary quorum state from members.
 
 use std::collections::BTreeMap;
 
@@ -27,9 +27,9 @@ fn check(quorum: &Quorum) {
     assert!(!quorum.status().why.is_empty());
 }
 
-/// Reads `input` as a byte of settings, what is on stable storage, and then views to judge: each a byte that says who is in it, and
-/// then what each member knows. A length of two bytes stands before all that is known. Nothing may panic, and who says
-/// what cannot be read counts as one that knows nothing.
+/// Interprets `input` as a settings byte, the persisted state, and then views to judge. Each view is a byte that selects its
+/// members, followed by each member's state. Every state is preceded by a two-byte length. Nothing may panic, and a member whose
+/// state cannot be decoded must count as having none.
 pub fn fuzz(input: &[u8]) {
     let Some((&settings, mut rest)) = input.split_first() else { return };
     let mut piece = || {
@@ -63,7 +63,7 @@ pub fn fuzz(input: &[u8]) {
         check(&quorum);
         if set & 0x40 != 0 {
             for &id in &ids {
-                // Quorum is judged again in any case.
+                // Quorum is judged again regardless of the result.
                 let _ = quorum.fenced(id);
             }
         }

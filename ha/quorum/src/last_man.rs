@@ -1,14 +1,14 @@
-//! `last_man_standing` (votequorum(5)): nodes that were away for the whole window are not expected any more, so that of many
-//! one after the other may be lost. Nobody has to be fenced for it: who goes on was the majority of all that were expected
-//! before, and its members store who is expected from then on, so that those who are away can never be a majority without one
-//! of them. The last of two needs `auto_tie_breaker`.
+//! Implements `last_man_standing` (votequorum(5)). Nodes that have been absent for the whole window are no longer expected, so a
+//! large cluster can lose one node after another. This needs no fencing. The surviving partition was a majority of the previously
+//! expected votes, and its members persist the new set of voters, so the absent nodes can never form a majority without one of
+//! them. Going from two nodes to one needs `auto_tie_breaker`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base::{Mono, NodeId};
 
-/// Counts the time of the nodes that are away. It goes on only while there is quorum, and begins anew when another one is lost.
+/// The timer for absent nodes. It runs only while there is quorum, and restarts when a further node is lost.
 #[derive(Clone, Debug, Default)]
 pub struct LastMan {
     window: Option<Duration>,
@@ -17,12 +17,12 @@ pub struct LastMan {
 }
 
 impl LastMan {
-    /// With `last_man_standing_window`; none where it is off.
+    /// Creates the timer with `last_man_standing_window`, or with `None` if the option is off.
     pub fn new(window: Option<Duration>) -> LastMan {
         LastMan { window, ..LastMan::default() }
     }
 
-    /// A view is there; `away` are expected and not in it.
+    /// Reports a new view. `away` holds the expected nodes that are not in it.
     pub fn viewed(&mut self, now: Mono, quorate: bool, away: BTreeSet<NodeId>) {
         let Some(window) = self.window.filter(|_| quorate && !away.is_empty()) else {
             (self.away, self.due) = (BTreeSet::new(), None);
@@ -34,12 +34,12 @@ impl LastMan {
         self.away = away;
     }
 
-    /// When [`LastMan::given_up`] is wanted.
+    /// Returns the time at which [`LastMan::given_up`] must be called.
     pub fn next_deadline(&self) -> Mono {
         self.due.unwrap_or(Mono::NEVER)
     }
 
-    /// Who is not expected any more; once.
+    /// Returns the nodes that are no longer expected, once, when the window has passed.
     pub fn given_up(&mut self, now: Mono) -> Option<BTreeSet<NodeId>> {
         self.due.take_if(|due| *due <= now).map(|_| self.away.clone())
     }

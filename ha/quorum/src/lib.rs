@@ -1,17 +1,18 @@
-//! Quorum: which side of a partition may go on. Votes of nodes, and of a quorum device.
+//! Quorum decides which partition may continue, from the votes of the nodes and of a quorum device.
 //!
-//! Who votes is itself agreed state. A quorate view may take the votes of nodes that were fenced or left cleanly out of the
-//! count, so that the last of four nodes with a quorum disk stays quorate; all of its members store the new [`Voters`] before
-//! the view is there. Whether a view that was stored came to be is not always known: until it is, its voters count beside
-//! those before ([`Known::attempts`]), and a side needs its majority of each. Two sides can then not both be quorate: the
-//! members of a quorate view are a majority of all voters that another side may go by, or have told it of newer ones.
+//! The set of voters is itself agreed state. A quorate view may remove the votes of nodes that were fenced or left cleanly, so
+//! that the last of four nodes with a quorum disk stays quorate. All members of the view persist the new [`Voters`] before it is
+//! installed. A node does not always know whether a view that it stored was installed. Until it does, that view's voters count in
+//! addition to the earlier ones ([`Known::attempts`]), and a partition needs a majority of each set. Two partitions therefore
+//! cannot both be quorate: a quorate view's members either are a majority of every voter set that another partition may use, or
+//! have told that partition about a newer set.
 //!
-//! With two nodes neither is a majority. The one that is left may fence ([`Ruling::may_fence`]), and is quorate once the other
-//! one is proven harmless: never before, so that there are not two sides at any time. The same holds for one that starts alone,
-//! whatever it knows: the other one may have gone on without it, and outlived it then ([`Ruling::outlives`]).
+//! Neither of two nodes is a majority. The remaining node may fence ([`Ruling::may_fence`]), and becomes quorate only once its
+//! peer is proven fenced, so there are never two quorate partitions. The same applies to a node that starts alone, whatever its
+//! stored state, because its peer may have continued without it and outlived it ([`Ruling::outlives`]).
 //!
-//! A node that leaves for good has its votes taken out of the count by a view that it is still in ([`Quorum::resign`]): so the
-//! majority of before agrees to that, and the last one stays quorate.
+//! A node that leaves permanently has its votes removed by a view that it is still a member of ([`Quorum::resign`]). The previous
+//! majority thus agrees to the change, and the last node stays quorate.
 
 mod api;
 pub mod disk;

@@ -1,4 +1,4 @@
-//! Counting.
+//! Vote counting.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,33 +6,33 @@ use base::NodeId;
 
 use crate::{ByHand, Case, Known, Rules, Ruling, Status, Voters};
 
-/// Accepted voters that nobody is known to have gone by; more are not accepted in a row in practice, and the oldest is
-/// forgotten beyond.
+/// The maximum number of accepted voter sets that are not known to have taken effect. In practice, no more are accepted in a row.
+/// Beyond the limit, the oldest is dropped.
 const ATTEMPTS_MAX: usize = 64;
 
-/// See the crate.
+/// One node's quorum state. The crate documentation explains the rules.
 #[derive(Clone, Debug)]
 pub struct Quorum {
     rules: Rules,
     known: Known,
-    /// The present view has the device's votes.
+    /// Whether the current view has the device's votes.
     device: bool,
-    /// Proven to do nothing any more, since it was last a member.
+    /// The nodes that have been proven fenced since they were last members.
     fenced: BTreeSet<NodeId>,
-    /// Away for so long that nobody expects them ([`crate::LastMan`]).
+    /// The nodes that have been absent for so long that they are no longer expected ([`crate::LastMan`]).
     given_up: BTreeSet<NodeId>,
-    /// This node, where it leaves for good.
+    /// This node, if it is leaving permanently.
     resigned: Option<NodeId>,
     present: Vec<NodeId>,
     quorate: bool,
 }
 
-/// The votes of one side by one set of voters.
+/// One partition's votes under one set of voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Count {
     expected: u32,
     total: u32,
-    /// The side has the lowest voter.
+    /// Whether the partition contains the lowest voter.
     lowest: bool,
 }
 
@@ -46,7 +46,7 @@ impl Count {
         Count { expected: voters.expected.unwrap_or(all).max(1), total, lowest }
     }
 
-    /// More than half.
+    /// Returns the votes needed, which is more than half of those expected.
     fn quorum(self) -> u32 {
         self.expected / 2 + 1
     }
@@ -58,7 +58,7 @@ impl Count {
 }
 
 impl Quorum {
-    /// With what is on stable storage; nothing on a node that never was in a cluster.
+    /// Creates the state from stable storage. `stored` is empty on a node that has never been in a cluster.
     pub fn new(rules: Rules, stored: &[u8]) -> Self {
         let known = decode(stored).unwrap_or_default();
         let (fenced, present) = (BTreeSet::new(), Vec::new());
@@ -66,16 +66,16 @@ impl Quorum {
         Quorum { rules, known, device: false, fenced, given_up, resigned: None, present, quorate: false }
     }
 
-    /// What this node knows, for the proposer of a view and for stable storage.
+    /// Returns this node's encoded state, for a view's proposer and for stable storage.
     pub fn knowledge(&self) -> Vec<u8> {
         encode(&self.known)
     }
 
-    /// Whether a view may go on; `device`: somebody in it holds the quorum device.
+    /// Decides whether a view is quorate. `device` says whether one of its members holds the quorum device.
     pub fn judge(&self, case: &Case<'_>, device: bool) -> Ruling {
         let mut known = self.merge(case.known.iter().filter_map(|(_, bytes)| decode(bytes)));
         let somebody = known.settled.generation > 0 || !known.attempts.is_empty();
-        // Of each only its own word counts: another one may have missed the view that it was counted in.
+        // Use only each node's report about itself, because another node may have missed the view in which it was counted in.
         let forgot = |(id, bytes): &(NodeId, Vec<u8>)| {
             let own = decode(bytes).unwrap_or_default();
             (own == Known::default() || own.forgot.contains(id)).then_some(*id)
@@ -84,16 +84,16 @@ impl Quorum {
         let voters = self.voters(&known);
         let missing = |id: &&NodeId| !case.members.contains(id);
         let complete = !self.rules.votes.keys().any(|id| missing(&id));
-        // All of them have just started: one that is missing may have been the last to write.
+        // If all members have just started, a missing node may have been the last to write.
         let begins = !case.continues && !complete;
         let alone = self.rules.two_node && case.members.len() == 1;
         let harmless = |id| self.fenced.contains(id) || case.left_cleanly.contains(id);
         let survives = alone && self.rules.votes.keys().filter(missing).all(harmless);
-        // Of two nodes, each may know of a view in which it was enough by itself. A person's word is worth more.
+        // Each of two nodes may know of a view in which it was quorate alone. Only an operator's override outweighs that.
         let counts =
             !(begins && (self.rules.wait_for_all || self.rules.two_node && decision(&known).is_none()));
         let enough = survives || counts && self.is_enough(&known, case.members, device);
-        // The votes of a device do not go on by themselves.
+        // A device's votes alone do not form a quorate view.
         let quorate = !case.members.is_empty() && enough;
         let outlives = quorate && begins && survives;
         if !quorate {
@@ -106,8 +106,8 @@ impl Quorum {
         Ruling { quorate, may_fence: true, outlives, knowledge: encode(&known) }
     }
 
-    /// The majority of all voters that some side may go by. Where some know nothing, the others have to be so many that nobody
-    /// could have agreed on anything without one of them.
+    /// Whether `members` have a majority of every voter set that any partition may use. If some members have no stored state, the
+    /// others must be numerous enough that no agreement could have been reached without one of them.
     fn is_enough(&self, known: &Known, members: &[NodeId], device: bool) -> bool {
         let silent = |id: &NodeId| !members.contains(id) || known.forgot.contains(id);
         let by_hand = decision(known);
@@ -123,24 +123,24 @@ impl Quorum {
         enough(&self.voters(known)) && known.attempts.iter().all(enough)
     }
 
-    /// The configuration has no quorum device any more, and everybody else who votes is here: with the votes of the device alone,
-    /// nobody can be a side.
+    /// Whether the quorum device has been removed from the configuration, all other voters are present, and the device's votes
+    /// alone could not give a partition quorum.
     fn lost_only_the_device(&self, voters: &Voters, count: Count, members: &[NodeId]) -> bool {
         let complete = !voters.votes.is_empty() && voters.votes.keys().all(|id| members.contains(id));
         self.rules.device == 0 && complete && voters.device < count.quorum()
     }
 
-    /// Whether the members of the present view could go on if that were, or were not, with the device's votes.
+    /// Whether the current view's members would be quorate with, or without, the device's votes.
     pub fn would_go_on(&self, device: bool) -> bool {
         self.is_enough(&self.known, &self.present, device)
     }
 
-    /// Takes over what the device remembers: from now on this node speaks for it, too.
+    /// Adopts the device's stored state. From now on, this node speaks for the device too.
     pub fn recall(&mut self, knowledge: &[u8]) {
         self.known = self.merge(decode(knowledge).into_iter());
     }
 
-    /// What is known by any of them.
+    /// Merges this node's state with `others`.
     fn merge(&self, others: impl Iterator<Item = Known>) -> Known {
         let all: Vec<Known> = others.chain([self.known.clone()]).collect();
         let settled =
@@ -154,8 +154,8 @@ impl Quorum {
         Known { settled, attempts, by_hand, forgot }
     }
 
-    /// Voters that count now: those that were agreed; before anything was, those of the configuration. Nodes that were
-    /// fenced since count until a quorate view agreed on that: another side may not know of it.
+    /// Returns the current voters: the agreed ones or, before any agreement, the configured ones. Nodes that were fenced since
+    /// then count until a quorate view has agreed to remove them, because another partition may not know about the fence.
     fn voters(&self, known: &Known) -> Voters {
         let mut voters = known.settled.clone();
         if voters.generation == 0 {
@@ -166,8 +166,8 @@ impl Quorum {
         voters
     }
 
-    /// Who votes once this view is there. Never are less votes expected than there may be, so that of two sides one at most has
-    /// more than half.
+    /// Returns the voters that apply once this view is installed. The expected votes are never fewer than those that can exist,
+    /// so at most one of two partitions has more than half.
     fn next(&self, known: &Known, voters: &Voters, case: &Case<'_>, holds: bool) -> Voters {
         let generations = known.attempts.iter().map(|v| v.generation);
         let latest = generations.fold(known.settled.generation, u64::max);
@@ -186,7 +186,7 @@ impl Quorum {
         let mut votes: BTreeMap<_, _> =
             self.rules.votes.iter().filter(|(id, _)| !out.contains(id)).map(|(&id, &v)| (id, v)).collect();
         votes.extend(self.spare(&votes, voters, &out).filter(|_| !lowered));
-        // A count that was set by hand holds until somebody comes or goes, and the device is somebody.
+        // A manual override lasts until a voter joins or leaves, and the device counts as a voter.
         let gone = lowered || voters.device == 0 && voters.expected.is_some();
         let device = if gone && !holds { 0 } else { self.rules.device };
         let same = votes == voters.votes && device == voters.device;
@@ -195,8 +195,8 @@ impl Quorum {
         Voters { generation: latest + 1, votes, device, expected, out }
     }
 
-    /// One of those that are gone counts on where that asks no more of the others: of three nodes, any two can then start the cluster
-    /// after all were off, and not only the last two.
+    /// Keeps the vote of one departed node if that does not raise the quorum. Any two of three nodes can then restart the cluster
+    /// after all were down, not only the last two.
     fn spare(
         &self,
         votes: &BTreeMap<NodeId, u32>,
@@ -214,14 +214,14 @@ impl Quorum {
         before.votes.keys().copied().find(|id| is_even && stays(id) && light(id)).map(|id| (id, 1))
     }
 
-    /// A view may come to be whose members know `knowledge`.
+    /// Adopts `knowledge`, the state of a view that may be installed.
     pub fn learn(&mut self, knowledge: &[u8]) {
         if let Some(known) = decode(knowledge) {
             self.known = known;
         }
     }
 
-    /// The view is there, with the device's votes or without.
+    /// Reports that the view has been installed, with or without the device's votes.
     pub fn installed(&mut self, members: &[NodeId], quorate: bool, device: bool) {
         self.fenced.retain(|id| !members.contains(id));
         self.given_up.retain(|id| quorate && !members.contains(id));
@@ -231,25 +231,26 @@ impl Quorum {
         }
     }
 
-    /// The node is proven to do nothing any more. True where quorum is to be judged again. Of a member it was an earlier life:
-    /// that says nothing about the present one.
+    /// Records that `node` is proven fenced, and returns true if quorum must be judged again. For a current member, the fence hit
+    /// an earlier incarnation and proves nothing about this one.
     pub fn fenced(&mut self, node: NodeId) -> bool {
         !self.present.contains(&node) && self.fenced.insert(node)
     }
 
-    /// Who is expected, and not in the present view.
+    /// Returns the expected nodes that are not in the current view.
     pub fn away(&self) -> BTreeSet<NodeId> {
         let voters = self.voters(&self.known).votes.into_iter();
         voters.filter(|(id, votes)| *votes > 0 && !self.present.contains(id)).map(|v| v.0).collect()
     }
 
-    /// Members whose votes were taken out when they left or were fenced, if this side lacks quorum even with the device's votes.
+    /// Returns the members whose votes were removed when they left or were fenced, if this partition lacks quorum even with the
+    /// device's votes.
     pub fn excluded(&self) -> Vec<NodeId> {
         let Some(voters) = self.excluding_voters() else { return Vec::new() };
         self.present.iter().copied().filter(|id| voters.excludes(*id)).collect()
     }
 
-    /// The latest voters that exclude a member. A quorum device remembers the last ones only as an attempt.
+    /// Returns the latest voter set that excludes a member. A quorum device stores the last set only as an attempt.
     fn excluding_voters(&self) -> Option<&Voters> {
         if self.quorate || self.would_go_on(true) {
             return None;
@@ -258,13 +259,14 @@ impl Quorum {
         all.find(|voters| self.present.iter().any(|id| voters.excludes(*id)))
     }
 
-    /// They are not expected any more once a quorate view agrees to that. True where quorum is to be judged again.
+    /// Stops expecting the nodes in `away` once a quorate view agrees. Returns true if quorum must be judged again.
     pub fn give_up(&mut self, away: &BTreeSet<NodeId>) -> bool {
         self.given_up = away.iter().copied().filter(|id| !self.present.contains(id)).collect();
         self.quorate && !self.given_up.is_empty()
     }
 
-    /// This node leaves for good: views that it proposes from now on do not count its votes. False where nobody else here has any.
+    /// Marks this node as leaving permanently, so that the views that it proposes omit its votes. Returns false if no other
+    /// member has votes.
     pub fn resign(&mut self, me: NodeId) -> bool {
         let votes = self.voters(&self.known).votes;
         let others = self.present.iter().any(|id| *id != me && votes.get(id).is_some_and(|&v| v > 0));
@@ -274,7 +276,7 @@ impl Quorum {
         self.resigned.is_some()
     }
 
-    /// Whether a node's votes count in the present view.
+    /// Whether a node's votes count in the current view.
     pub fn counts(&self, node: NodeId) -> bool {
         self.voters(&self.known).votes.contains_key(&node)
     }
@@ -283,8 +285,8 @@ impl Quorum {
         self.rules.votes.values().fold(self.rules.device, |sum, &v| sum.saturating_add(v))
     }
 
-    /// `cman_tool expected -e`: by hand, until somebody comes or goes. The votes that are here are always expected, whatever is
-    /// said. Quorum is to be judged again.
+    /// Implements `cman_tool expected -e`: overrides the expected votes until a node joins or leaves. The votes present are
+    /// always expected, whatever the value. Quorum must then be judged again.
     pub fn set_expected(&mut self, expected: u32) -> Result<(), String> {
         let all = self.all_votes();
         if expected == 0 || expected > all {
@@ -295,14 +297,14 @@ impl Quorum {
         Ok(())
     }
 
-    /// Another configuration. Quorum is to be judged again.
+    /// Applies a new configuration. Quorum must then be judged again.
     pub fn set_rules(&mut self, rules: Rules) {
         self.rules = rules;
     }
 
-    /// As cman_tool shows it.
+    /// Returns the status as cman_tool shows it.
     pub fn status(&self) -> Status {
-        // Where there is no quorum, it is of the voters that keep it from being there.
+        // Without quorum, report the voter set that prevents it.
         let lacks =
             |v: &&Voters| !Count::of(v, &self.present, self.device).is_enough(self.rules.auto_tie_breaker);
         let settled = self.voters(&self.known);
@@ -343,18 +345,18 @@ impl Quorum {
     }
 }
 
-/// Expected votes by the word of somebody who knows that the other nodes are off.
+/// Returns the expected votes that an operator has set, knowing that the other nodes are off.
 fn decision(known: &Known) -> Option<u32> {
     known.by_hand.filter(|h| h.decides).map(|h| h.expected)
 }
 
-/// Whether stored knowledge can be read: who starts without what it knew could make two sides quorate.
+/// Whether the stored state can be decoded. A node that starts without its state could make two partitions quorate.
 #[must_use]
 pub fn is_whole(stored: &[u8]) -> bool {
     decode(stored).is_some()
 }
 
-/// Knowledge without the older half of its attempts, for a place that is too small for all; none where there is one at most.
+/// Drops the older half of the attempts, for storage that is too small for all of them. Returns `None` if there is at most one.
 pub fn shorter(knowledge: &[u8]) -> Option<Vec<u8>> {
     let mut known = decode(knowledge)?;
     let half = known.attempts.len() / 2;
@@ -363,7 +365,7 @@ pub fn shorter(knowledge: &[u8]) -> Option<Vec<u8>> {
 }
 
 pub(crate) fn encode(known: &Known) -> Vec<u8> {
-    // Serializing owned data into a vector has nothing that could fail.
+    // Serializing owned data into a vector cannot fail.
     postcard::to_stdvec(known).unwrap_or_default()
 }
 

@@ -1,4 +1,4 @@
-//! Programs that are told of events, with the variables that pacemaker gives its alert agents.
+//! Runs alert programs for events, with the environment variables that Pacemaker passes to its alert agents.
 
 use std::ffi::OsStr;
 use std::os::unix::fs::PermissionsExt;
@@ -11,7 +11,7 @@ use ha_manager::Event;
 use service::program::Program;
 
 const FOLDER: &str = "/etc/plinth/alerts.d";
-/// Events that wait for slow programs.
+/// The maximum number of events that can queue behind slow programs.
 const WAITING_MAX: usize = 1024;
 const LIMIT: Duration = Duration::from_secs(30);
 const OUTPUT_BYTES_MAX: u64 = 64 << 10;
@@ -63,7 +63,7 @@ impl Alerts {
     }
 }
 
-/// By name, and as run-parts does: what editors and packages leave behind is not run.
+/// Returns the programs sorted by name. Like run-parts, it skips files that editors and package managers leave behind.
 fn programs(folder: &Path) -> Vec<PathBuf> {
     let is_program = |path: &PathBuf| {
         let name = path.file_name().and_then(OsStr::to_str).unwrap_or(".");

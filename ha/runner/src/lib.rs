@@ -1,4 +1,4 @@
-//! A node's manager of services ([`ha_manager`]) with threads, files and agents around it.
+//! Runs a node's service manager ([`ha_manager`]) with real threads, files and agents.
 //!
 //! ```text
 //!   the group ─▶ "services-news" ─▶ ┌ Manager, behind a mutex ┐ ◀─ control operations
@@ -9,7 +9,7 @@
 //!                                              └─▶ the log; "services-alert" ─▶ /etc/plinth/alerts.d
 //! ```
 //!
-//! The thread "services" waits for no disk and no program. A node is in the group only once it has services, or has had some.
+//! The "services" thread never waits for a disk or a program. A node joins the group only once it has services, or has had some.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod alerts;
@@ -29,38 +29,38 @@ use ha_manager::{Catalog, Ledger};
 use crate::session::{LEDGER, Session, Shared, UNHEARD};
 use crate::sight::Sight;
 
-/// Between two looks at a cluster that has no services, or is not there.
+/// The poll interval while the cluster is unavailable or has no services.
 const IDLE: Duration = Duration::from_millis(250);
-/// Until a start that has failed is tried again.
+/// The retry delay after the manager has failed to start.
 const AGAIN: Duration = Duration::from_secs(5);
-/// How long a daemon that ends goes on trying after a stop has failed: until then the others have fenced its node, if they can.
+/// How long a stopping daemon keeps trying after a stop has failed. By then, the other nodes have fenced this one if they can.
 const HOPE: Duration = Duration::from_secs(30);
 
-/// Gives the cluster's engine while this node is in one.
+/// Returns the cluster engine while this node is in a cluster.
 pub type Cluster = Box<dyn Fn() -> Option<Arc<Engine>> + Send + Sync>;
 
-/// What the daemon's own agents say of a change from one cluster.conf to another.
+/// The built-in agents' validation of a change from one cluster.conf to another.
 pub type Check = fn(&str, &str) -> Result<(), String>;
 
-/// Where a daemon keeps its runner.
+/// The cell in which a daemon keeps its runner.
 pub type Slot = std::sync::OnceLock<Arc<Runner>>;
 
 #[derive(Default)]
 struct Standing {
     session: Option<Arc<Shared>>,
-    /// Why there is none, though there should be.
+    /// Why there is no session although there should be one.
     problem: Option<String>,
-    /// The version of cluster.conf that was seen last, and when it was written.
+    /// The last seen version of cluster.conf, and when it was written.
     configured: (u64, u64),
     is_ending: bool,
-    /// Commands that take the node out of its cluster.
+    /// The number of running commands that take the node out of its cluster.
     leavers: usize,
     is_to_detach: bool,
-    /// Somebody waits for a look at the cluster.
+    /// Whether a caller is waiting for the cluster to be polled.
     is_asked: bool,
 }
 
-/// See the crate.
+/// Runs the service manager whenever this node is in a cluster that has services.
 pub struct Runner {
     root: Root,
     cluster: Cluster,
@@ -125,7 +125,7 @@ impl Runner {
         }
     }
 
-    /// Until the node leaves the group; false where it has no reason to be in it.
+    /// Runs the manager until the node leaves the group. Returns false if it has no reason to join.
     fn serve(&self, engine: Arc<Engine>, sight: &Sight) -> Result<bool, String> {
         let catalog = Catalog::read(sight.text.as_deref().unwrap_or_default())?;
         let Some(session) = Session::begin(self, engine, sight.me, catalog)? else { return Ok(false) };
@@ -148,12 +148,12 @@ impl Runner {
         self.changed.notify_all();
     }
 
-    /// Whether the services of this node go on running when the daemon ends.
+    /// Sets whether this node's services keep running when the daemon stops.
     pub fn detach(&self, is_wanted: bool) {
         lock(&self.standing).is_to_detach = is_wanted;
     }
 
-    /// The daemon ends: gives the services up. `waits` is told each second for which it still waits.
+    /// Releases the services because the daemon is stopping. Calls `waits` once a second with the services that remain.
     pub fn hand_over(&self, waits: impl Fn(&[String])) {
         lock(&self.standing).is_ending = true;
         if let Err(why) = self.step_down(waits) {
@@ -164,7 +164,7 @@ impl Runner {
         }
     }
 
-    /// Gives the services up, and takes none while `leave` runs: that takes the node out of its cluster, or fails.
+    /// Releases the services, and accepts none while `leave` runs. `leave` either takes the node out of its cluster or fails.
     pub fn without_services<T>(&self, leave: impl FnOnce() -> T) -> Result<T, String> {
         lock(&self.standing).leavers += 1;
         let result = self.step_down(|_| ()).map(|()| leave());

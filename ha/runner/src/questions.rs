@@ -1,4 +1,4 @@
-//! The operations of [`ha_manager::api`].
+//! Implements the operations of [`ha_manager::api`].
 
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
@@ -14,13 +14,13 @@ use crate::session::{Inner, Shared};
 use crate::sight::{ANSWER, Sight};
 use crate::{Runner, lock, unix_ms};
 
-/// Between two looks of who waits: each may cost a plan.
+/// The minimum interval between a waiting caller's checks, each of which may compute a plan.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Between two words on how far it is.
+/// The interval between progress reports.
 const PROGRESS: Duration = Duration::from_millis(500);
-/// For nodes that have just come to say what runs on them.
+/// How long to wait for newly joined nodes to report what runs on them.
 const ARRIVAL: Duration = Duration::from_secs(3);
-/// Whoever has asked may have gone long ago.
+/// The cap on any wait, because the client may have disconnected long ago.
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 
 fn pending(words: impl Into<String>) -> Refused {
@@ -32,7 +32,7 @@ impl Runner {
         lock(&self.standing).session.clone()
     }
 
-    /// The session, once it goes by the cluster.conf that the node has now; none where that has no services.
+    /// Returns the session once it uses the node's current cluster.conf. There is no session if that has no services.
     fn current(&self) -> Result<(Option<Arc<Shared>>, Sight), Refused> {
         let sight = (self.cluster)().and_then(|engine| Sight::of(&engine, 0));
         let sight = sight.ok_or_else(|| pending("this node is not in its cluster"))?;
@@ -51,7 +51,8 @@ impl Runner {
         }
     }
 
-    /// A script's next command comes sooner than the nodes have met over their first service.
+    /// Waits for the members to report. A script's next command can arrive before the nodes have synchronized over their first
+    /// service.
     fn wait_for_arrival(&self) -> Result<(), Refused> {
         if let (Some(shared), Sight { is_quorate: true, .. }) = self.current()? {
             drop(shared.wait(shared.inner(), ARRIVAL, |inner| !inner.is_over && inner.manager.is_arriving()));
@@ -59,7 +60,7 @@ impl Runner {
         Ok(())
     }
 
-    /// Asks the manager, or where there is none one that is made for the question.
+    /// Queries the manager or, if none is running, a temporary one.
     fn ask<T>(&self, question: impl FnOnce(&Manager, Now) -> T) -> Result<T, Refused> {
         let (shared, sight) = self.current()?;
         if let Some(shared) = shared {
@@ -71,23 +72,23 @@ impl Runner {
         Ok(question(&Manager::idle(now, setup, &sight.signs, sight.is_quorate), now))
     }
 
-    /// Whether this node takes part in services.
+    /// Whether the service manager is running on this node.
     pub fn is_running(&self) -> bool {
         self.running().is_some()
     }
 
-    /// Why it does not, though it should.
+    /// Returns the reason why the service manager is not running although it should be.
     pub fn problem(&self) -> Option<String> {
         lock(&self.standing).problem.clone()
     }
 
-    /// As the node knows it without a question to its cluster; none where it takes no part.
+    /// Returns the status without querying the cluster thread, or `None` if the manager is not running.
     pub fn glance(&self) -> Option<Status> {
         self.running().map(|shared| shared.inner().manager.status(shared.now()))
     }
 
-    /// A mistake in `rm` would end the care for all services: no such cluster.conf takes the place of one that has some. Where there
-    /// are none, it is only a word for the admin.
+    /// Validates a proposed cluster.conf. A mistake in `rm` would stop the management of all services, so such a file cannot
+    /// replace one that has services. If there are none, the mistake is only returned as a warning.
     pub fn check(&self, text: &str) -> Result<Option<String>, String> {
         (self.check)(&self.configuration().unwrap_or_default(), text)?;
         let catalog = Catalog::read(text).ok();
@@ -97,19 +98,19 @@ impl Runner {
         if has_services { Err(words) } else { Ok(Some(format!("no service is run, as {words}"))) }
     }
 
-    /// `services.status`
+    /// Implements `services.status`.
     pub fn status(&self) -> Result<Status, Refused> {
         let status = self.ask(Manager::status)?;
         Ok(Status { configured_unix: lock(&self.standing).configured.1, ..status })
     }
 
-    /// `services.configuration`
+    /// Implements `services.configuration`.
     pub fn configuration(&self) -> Result<String, Refused> {
         let sight = (self.cluster)().and_then(|engine| Sight::of(&engine, 0));
         sight.and_then(|sight| sight.text).ok_or_else(|| pending("this node is not in its cluster"))
     }
 
-    /// `services.outline`
+    /// Implements `services.outline`.
     pub fn outline(&self) -> Result<String, Refused> {
         let draft = Draft::open(&self.configuration()?).map_err(|problem| problem.to_string());
         draft
@@ -117,14 +118,14 @@ impl Runner {
             .map_err(|words| Refused { refusal: Refusal::Impossible, words })
     }
 
-    /// `services.explain`
+    /// Implements `services.explain`.
     pub fn explain(&self, about: &About) -> Result<Explained, Refused> {
         self.wait_for_arrival()?;
         let explained = self.ask(|manager, now| manager.explain(now, about))??;
         Ok(Explained { budget: explained.budget.and_then(|budget| self.with_fencing(budget)), ..explained })
     }
 
-    /// What comes before the agents is the cluster's; none where that does not answer.
+    /// Adds the cluster's phases that precede the agents to the budget. Returns `None` if the cluster thread does not respond.
     fn with_fencing(&self, budget: Budget) -> Option<Budget> {
         let asked =
             (self.cluster)()?.ask(ANSWER, |node, _, _| (node.timing().budget(), node.fence_history()));
@@ -141,7 +142,7 @@ impl Runner {
         })
     }
 
-    /// `services.preview`
+    /// Implements `services.preview`.
     pub fn preview(&self, preview: &Preview) -> Result<Vec<Vec<String>>, Refused> {
         let impossible = |words| Refused { refusal: Refusal::Impossible, words };
         let catalog = preview.text.as_deref().map(Catalog::read).transpose().map_err(impossible)?;
@@ -152,14 +153,14 @@ impl Runner {
         self.ask(|manager, now| manager.preview(now, catalog.as_ref(), preview.wish.as_ref()))?
     }
 
-    /// `services.score`
+    /// Implements `services.score`.
     pub fn score(&self, fitness: Fitness) -> Result<Fitness, Refused> {
         let shared = self.running().ok_or_else(|| pending("this node runs no services"))?;
         let score = shared.feed(|inner, _| inner.manager.score(&fitness.resource, fitness.score))?;
         Ok(Fitness { score, ..fitness })
     }
 
-    /// `services.wish`
+    /// Implements `services.wish`.
     pub fn wish(&self, wish: &Wish, progress: &mut dyn FnMut(Status)) -> Result<Status, Refused> {
         let Some(shared) = self.current()?.0 else {
             self.preview(&Preview { text: None, wish: Some(wish.clone()) })?;
@@ -190,7 +191,7 @@ impl Runner {
         Ok(status)
     }
 
-    /// `services.wait`
+    /// Implements `services.wait`.
     pub fn wait(&self, wait: Wait, progress: &mut dyn FnMut(Status)) -> Result<Status, Refused> {
         let limit = Duration::from_millis(wait.limit_ms).min(WAIT_MAX);
         let is_settled = |status: &Status| status.settled && status.config_version >= wait.config_version;
@@ -202,7 +203,7 @@ impl Runner {
     }
 }
 
-/// Whether `is_reached` came true in time.
+/// Waits until `is_reached` returns true, and returns whether it did so in time.
 fn follow(
     shared: &Shared,
     limit: Duration,
@@ -219,7 +220,7 @@ fn follow(
         if is_reached || began.elapsed() >= limit {
             return Ok(is_reached);
         }
-        // The manager has the larger part of the time.
+        // Leave most of the time to the manager.
         let (turn, pause) = (inner.turns, PAUSE.max(looked.elapsed() * 4));
         let inner = shared
             .wait(inner, PROGRESS.min(limit.saturating_sub(began.elapsed())), |inner| inner.turns == turn);

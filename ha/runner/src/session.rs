@@ -1,4 +1,4 @@
-//! One stay in the group.
+//! One period of membership in the services group.
 
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -21,34 +21,34 @@ use crate::{Runner, lock, spawn, unix_ms};
 
 pub(crate) const LEDGER: &str = "/run/plinth/services/running";
 const KEPT: &str = "/var/lib/plinth/services/wishes";
-/// Between two looks at the cluster, and two renewals of what agents have leased.
+/// The interval at which the cluster is polled and the agents' leases are renewed.
 const BEAT: Duration = Duration::from_millis(200);
-/// One loop iteration may ask the cluster thread several times, for up to [`ANSWER`] each.
+/// One loop iteration may query the cluster thread several times, for up to [`ANSWER`] each.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Messages that wait for room in the group.
+/// The maximum number of messages that wait for the group to accept them.
 const UNSAID_MAX: usize = 64 * 1024;
-/// None may be lost, so a message waits for as long as quorum may be missing.
+/// The send timeout. No message may be lost, so a message waits for as long as quorum may be absent.
 const SAY: Duration = Duration::from_secs(24 * 3600);
-/// For the last messages, and the last wishes.
+/// The timeout for sending the last messages and persisting the last settings.
 const FAREWELL: Duration = Duration::from_secs(5);
-/// Between two looks for new notices, and until the log has the old ones again.
+/// The interval between checks for new notices, and the interval at which old ones are logged again.
 const NOTICE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
 
-/// Why a node cannot come back after a leave that was refused.
+/// Why a node cannot rejoin the group yet after a refused leave.
 pub(crate) const UNHEARD: &str = "it has given them up, and takes them again once a quorum has heard that";
 
 pub(crate) struct Inner {
     pub manager: Manager,
-    /// Something has happened since the manager's last turn.
+    /// Whether anything has happened since the manager was last polled.
     pub is_due: bool,
-    /// The cluster has to be looked at before the next one.
+    /// Whether the cluster's state must be read before the next poll.
     pub must_look: bool,
-    /// Wishes that are to be written; whether others are being; why the last were not.
+    /// The settings waiting to be written, whether a write is in progress, and the error from the last write.
     pub keeping: (Option<Kept>, bool, Option<String>),
-    /// Counts the turns that did something.
+    /// Counts the loop iterations that did work.
     pub turns: u64,
     pub is_over: bool,
-    /// A stop has failed since the node began to leave.
+    /// Whether a stop has failed since the node began to leave.
     is_stuck: bool,
 }
 
@@ -67,7 +67,7 @@ impl Shared {
         Now { mono: clock::now(), unix_ms: unix_ms(), may_act: self.group.may_act() }
     }
 
-    /// Has the manager do something, and take a turn.
+    /// Runs `with` on the manager, and schedules a poll.
     pub fn feed<T>(&self, with: impl FnOnce(&mut Inner, Now) -> T) -> T {
         let mut inner = self.inner();
         let result = with(&mut inner, self.now());
@@ -92,13 +92,13 @@ impl Shared {
         });
     }
 
-    /// The services of this node, and whether the stop of one has failed.
+    /// Returns this node's services, and whether stopping one of them has failed.
     pub fn what_is_left(&self) -> (Vec<String>, bool) {
         let inner = self.inner();
         (inner.manager.own_services(), inner.is_stuck)
     }
 
-    /// The others would not know what this node does.
+    /// Ends the session, because the other nodes would no longer know what this one does.
     fn give_up(&self, why: String) {
         tracing::error!("this node stops its services, and joins the others anew: {why}");
         self.feed(|inner, now| inner.manager.hear(now, &News::Ended { why }));
@@ -124,12 +124,12 @@ impl Shared {
         }
     }
 
-    /// None: the node has given up what it had.
+    /// Sends the queued messages. A `None` entry confirms that the node has released its resources.
     fn say(&self, queue: Receiver<Option<Vec<u8>>>) {
         for message in queue {
             match message.map(|bytes| self.group.send(&bytes, SAY)) {
                 None => self.group.released(),
-                // It was evicted, and hears of that.
+                // After `NoMember`, the node has been evicted, and receives that event separately.
                 Some(Ok(()) | Err(SendError::NoMember)) => {}
                 Some(Err(why)) => self.give_up(why.to_string()),
             }
@@ -161,11 +161,12 @@ impl Shared {
 fn write(path: &std::path::Path, value: &impl state::Stored) -> Result<(), String> {
     let folder = path.parent().unwrap_or(path);
     state::make_dir(folder).map_err(|e| format!("{}: {e}", folder.display()))?;
-    // Parameters of agents may be passwords.
+    // Agent parameters may be passwords.
     state::write(path, value, 0o600).map_err(|e| e.to_string())
 }
 
-/// What the log has been told, and when all of it; when, and at which turn, it was looked for more.
+/// The notices that have been logged, when all of them were last repeated, and the time and iteration of the last check for new
+/// ones.
 struct Notices {
     told: Vec<String>,
     repeated: Instant,
@@ -180,14 +181,14 @@ pub(crate) struct Session<'a> {
     ledger: PathBuf,
     unsaid: SyncSender<Option<Vec<u8>>>,
     alerts: Alerts,
-    /// Those that have to end before the group is left.
+    /// The threads that must finish before the group is left.
     threads: Vec<JoinHandle<()>>,
     notices: Notices,
     switches: Switches,
 }
 
 impl<'a> Session<'a> {
-    /// None where the node has nothing to do with services.
+    /// Starts a session. Returns `None` if the node has no configured or running services.
     pub fn begin(
         runner: &'a Runner,
         engine: Arc<Engine>,
@@ -254,7 +255,7 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Until the manager parts.
+    /// Runs until the manager leaves the group.
     pub fn run(mut self) {
         let (shared, mut looked) = (Arc::clone(&self.shared), Instant::now());
         // Without this thread the node neither monitors its services nor takes part in a failover.
@@ -282,7 +283,7 @@ impl<'a> Session<'a> {
                 continue;
             }
             let mut acts = inner.manager.poll(shared.now());
-            // In the same breath: who waits for a wish must not miss that it is still to be written.
+            // Queue this under the same lock, so that a caller that waits for a request sees that it has not been persisted yet.
             for act in acts.extract_if(.., |act| matches!(act, Act::Keep(_))) {
                 inner.keeping.0 = if let Act::Keep(kept) = act { Some(kept) } else { None };
             }
@@ -297,7 +298,7 @@ impl<'a> Session<'a> {
 
     fn look(&mut self, version: u64) {
         let Some(mut sight) = Sight::of(&self.engine, version) else {
-            // No plan is made by what was so before: the node hears that it has left, or is asked again.
+            // Do not plan from outdated information. Either the node learns that it has left, or it is queried again.
             if self.engine.is_running() {
                 self.shared.inner().must_look = true;
                 std::thread::sleep(BEAT / 4);
@@ -323,7 +324,7 @@ impl<'a> Session<'a> {
         self.remind();
     }
 
-    /// What stands on top of the status is in the log, too, for as long as it holds.
+    /// Logs the notices from the top of the status, and repeats them for as long as they apply.
     fn remind(&mut self) {
         let (inner, notices) = (self.shared.inner(), &mut self.notices);
         if notices.repeated.elapsed() >= NOTICE.1 {
@@ -340,7 +341,7 @@ impl<'a> Session<'a> {
         notices.told = all;
     }
 
-    /// False at the end.
+    /// Performs an action. Returns false when the session ends.
     fn carry_out(&mut self, act: Act) -> bool {
         match act {
             Act::Say(bytes) => self.queue(Some(bytes)),
@@ -375,7 +376,7 @@ impl<'a> Session<'a> {
     }
 
     fn run_agent(&self, ticket: Ticket, call: Call) {
-        // An agent that hangs keeps nobody in the group.
+        // Use a weak reference, so that a hung agent does not keep this node in the group.
         let (shared, agents) = (Arc::downgrade(&self.shared), Arc::clone(&self.runner.agents));
         let answer = move |outcome: &Outcome| {
             let is_strained = outcome.code == Code::Late && is_strained();
@@ -385,7 +386,7 @@ impl<'a> Session<'a> {
         };
         let (other, is_look) = (answer.clone(), call.operation == Operation::Monitor);
         if let Err(why) = spawn("agent", move || answer(&agents.run(&call))) {
-            // That says nothing of the resource.
+            // This failure says nothing about the resource.
             other(&Outcome::because(if is_look { Code::Late } else { Code::Error }, &why));
             std::thread::sleep(BEAT);
         }
@@ -401,7 +402,7 @@ impl<'a> Session<'a> {
             Event::Result { operation: Operation::Stop, code, expected, .. } if code != expected => {
                 self.shared.inner().is_stuck = true;
             }
-            // What was said long ago may just have come to matter.
+            // A notice that was logged long ago may have just become relevant.
             Event::Node { is_member: false, .. } => self.notices.told.clear(),
             _ => {}
         }

@@ -1,4 +1,4 @@
-//! What the manager needs to know of the cluster and the machine, beside its group's news.
+//! The information about the cluster and the host that the manager needs in addition to its group's events.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,16 +10,16 @@ use ha_fence::{Proof, Record};
 use ha_manager::Sign;
 use ha_node::api::Standing;
 
-/// How long the cluster's thread may take for a question.
+/// The timeout for a query to the cluster thread.
 pub(crate) const ANSWER: Duration = Duration::from_secs(5);
-/// Per cent of the last minute for which some task has waited for processors, memory or disks.
+/// The pressure threshold: the percentage of the last minute in which some task waited for CPU, memory or I/O.
 const PRESSURE_MAX: f64 = 40.0;
 
 pub(crate) struct Sight {
     pub me: NodeId,
     /// `config_version`.
     pub version: u64,
-    /// Of cluster.conf, where its version is not the known one.
+    /// The text of cluster.conf, if its version differs from the known one.
     pub text: Option<String>,
     pub is_quorate: bool,
     pub signs: BTreeMap<NodeId, Sign>,
@@ -28,7 +28,7 @@ pub(crate) struct Sight {
 }
 
 impl Sight {
-    /// None where the node does not answer.
+    /// Queries the cluster thread. Returns `None` if it does not respond.
     pub fn of(engine: &Engine, known: u64) -> Option<Sight> {
         let look = move |node: &mut ha_node::Node, report: &ha_node::Report, cx: &mut ha_node::Cx<'_>| {
             let sign = |one: &ha_node::api::NodeStatus| match one.standing {
@@ -56,7 +56,7 @@ impl Sight {
     }
 }
 
-/// The agents on which it depends whether a fence has turned its victim off. None if the victim may still be running.
+/// Returns the agents that determine whether a fence has powered off its victim, or `None` if the victim may still be running.
 fn switches(conf: &ClusterConf, record: &Record) -> Option<Vec<String>> {
     match record.proof {
         Proof::Acknowledged if record.success => Some(Vec::new()),
@@ -65,14 +65,14 @@ fn switches(conf: &ClusterConf, record: &Record) -> Option<Vec<String>> {
     }
 }
 
-/// Whether the machine is so busy that anything may be late.
+/// Whether the host is so overloaded that anything may time out.
 pub(crate) fn is_strained() -> bool {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let pressure = |of: &str| {
         let text = read(&format!("/proc/pressure/{of}"));
         text.split_whitespace().find_map(|word| word.strip_prefix("avg60=")?.parse::<f64>().ok())
     };
-    // Not every kernel counts pressure.
+    // Not every kernel reports pressure.
     let load = read("/proc/loadavg").split_whitespace().next().and_then(|word| word.parse::<f64>().ok());
     let processors = std::thread::available_parallelism().map_or(1, usize::from) as f64;
     ["cpu", "memory", "io"].into_iter().filter_map(pressure).any(|share| share > PRESSURE_MAX)

@@ -1,18 +1,18 @@
-//! Tells power switches from fabric fence agents by their metadata.
+//! Distinguishes power switches from fabric fence agents by their metadata.
 //!
-//! An agent is asked once, on its own thread, because the service manager's thread must not wait for a program.
+//! Each agent is queried once, on its own thread, because the service manager's thread must not wait for a program.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use base::lock;
 
-/// For each agent that was asked, whether it is known to be a power switch.
+/// For each queried agent, whether it is known to be a power switch.
 #[derive(Default)]
 pub(crate) struct Switches(Arc<Mutex<BTreeMap<String, bool>>>);
 
 impl Switches {
-    /// False until the agent has answered. The caller polls.
+    /// Whether `agent` is a power switch. Returns false until the agent has replied, so the caller must poll.
     pub fn is_confirmed(&self, agent: &str) -> bool {
         let mut known = lock(&self.0);
         if let Some(is_switch) = known.get(agent) {

@@ -1,4 +1,4 @@
-//! How long a plan for 500 services on 16 nodes takes: `cargo run --release -p plinth-ha-services --example timing`.
+//! Measures how long a plan for 500 services on 16 nodes takes: `cargo run --release -p plinth-ha-services --example timing`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a measurement reads the clock")]
 
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use ha_kit::services::{Mix, random};
 use plinth_ha_services::{State, plan};
 
 const CONFIGURATIONS: u64 = 20;
-/// The best of so many counts: others use the machine too.
+/// The number of runs of which the fastest counts, because the host has other load.
 const TRIES: usize = 3;
 
 fn main() {

@@ -1,4 +1,4 @@
-//! What passes between the machine and what drives it.
+//! The inputs and outputs of the quorum disk state machine.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,101 +8,102 @@ use ha_conf::Quorumd;
 use ha_conf::qdisk::Layout;
 use serde::{Deserialize, Serialize};
 
-/// What every call gets from outside.
+/// The context that every call receives.
 #[derive(Clone, Copy, Debug)]
 pub struct Cx {
-    /// Now.
+    /// The current monotonic time.
     pub now: Mono,
-    /// Now by the calendar, seconds since 1970: written into the slot, for people and against old slots that come back.
+    /// The wall-clock time in seconds since 1970. It is written to the slot for operators, and to detect stale slots that
+    /// reappear.
     pub unix: u64,
 }
 
-/// How the machine is set up.
+/// The configuration of the quorum disk state machine.
 #[derive(Clone, Debug)]
 pub struct DiskConfig {
-    /// This node.
+    /// The local node.
     pub me: NodeId,
-    /// Its present life.
+    /// The local node's incarnation.
     pub incarnation: Incarnation,
-    /// Where things are on the disk.
+    /// The on-disk layout.
     pub layout: Layout,
-    /// When the disk was made, from its header: what it remembered before does not count.
+    /// The creation time from the disk's header. Records from before then are ignored.
     pub made_s: u64,
-    /// `quorumd` of cluster.conf.
+    /// The `quorumd` section of cluster.conf.
     pub settings: Quorumd,
-    /// [`Side::handover`] of masters that do not say it.
+    /// The [`Side::handover`] to assume for masters that do not publish theirs.
     pub handover: Duration,
 }
 
-/// This node's side of the cluster.
+/// This node's partition of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Side {
-    /// Members of its view, in which life.
+    /// The members of the node's view, and their incarnations.
     pub members: BTreeMap<NodeId, Incarnation>,
-    /// With the disk's votes they may go on. Only such a side asks for them.
+    /// Whether the partition would be quorate with the disk's votes. Only such a partition bids for them.
     pub enough: bool,
-    /// How long the other members go on at most after this node let go or fell silent. Who takes the disk over waits for that,
-    /// whatever the times in its own cluster.conf.
+    /// The longest time for which the other members continue after this node has released the disk or fallen silent. The next
+    /// master waits this long, regardless of the timers in its own cluster.conf.
     pub handover: Duration,
 }
 
-/// What to do next, in order.
+/// An action for the driver to perform. Actions must be performed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Read; then call `read_done`. No other IO is asked for until then.
+    /// Read from the disk, then call `read_done`. No other I/O is requested until then.
     Read {
-        /// Where, bytes; a multiple of the sector size, as the length is.
+        /// The byte offset. Like the length, it is a multiple of the sector size.
         offset: u64,
-        /// How many.
+        /// The length in bytes.
         bytes: usize,
     },
-    /// Write, and have it on stable storage; then call `write_done`. No other IO is asked for until then.
+    /// Write to stable storage, then call `write_done`. No other I/O is requested until then.
     Write {
-        /// Where, bytes; a multiple of the sector size, as the length is.
+        /// The byte offset. Like the length, it is a multiple of the sector size.
         offset: u64,
-        /// What.
+        /// The data to write.
         data: Vec<u8>,
     },
-    /// This node holds the disk until then, by its own clock. Comes again with each later time.
+    /// This node holds the disk until the given time on its own clock. The output is repeated for each renewal.
     Holds {
-        /// Then it is over, whatever else was said.
+        /// The time at which the lease expires unconditionally.
         until: Mono,
-        /// What the holders before, and this one, had it remember.
+        /// The latest record that this holder or earlier ones have stored on the disk.
         memory: Vec<u8>,
     },
-    /// This node holds it no longer. `let_go` is to be called once nothing goes on with its votes here; the others are told
-    /// after that.
+    /// This node no longer holds the disk. Call `let_go` once nothing on this node relies on the disk's votes. The other nodes
+    /// are told only after that.
     LetGo {
-        /// In words.
+        /// A human-readable reason.
         why: String,
     },
-    /// What `remember` was called with is on the disk, and this node held it all the time.
+    /// The record passed to `remember` is on the disk, and this node held the disk throughout.
     Remembered(u64),
-    /// That member of this side stopped writing, and is to be made harmless (`allow_kill`).
+    /// This member of the partition has stopped writing, and must be fenced (`allow_kill`).
     Kill(NodeId),
-    /// A line for the log, in qdiskd's words.
+    /// A log line in qdiskd's wording.
     Log(String),
-    /// The others know that this node has ended; there is nothing to do any more.
+    /// The other nodes have been told that this node has stopped. There is nothing left to do.
     Ended,
 }
 
-/// As people are told.
+/// The quorum disk's status, for display.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskStatus {
-    /// It can be read and written.
+    /// Whether the disk can be read and written.
     pub online: bool,
-    /// This node's own state, in qdiskd's word.
+    /// This node's state, by its qdiskd name.
     pub state: String,
-    /// Whose side has the votes.
+    /// The master, whose partition has the votes.
     pub master: Option<NodeId>,
     /// This node's score.
     pub score: u32,
-    /// All heuristics together have that.
+    /// The sum of all heuristics' scores.
     pub score_max: u32,
-    /// What a master needs.
+    /// The score that a master needs.
     pub score_needed: u32,
-    /// Who writes to it, by id.
+    /// The nodes that write to the disk, sorted by ID.
     pub nodes: Vec<NodeId>,
-    /// In words: why this node is master, or not.
+    /// A description of why this node is or is not the master.
     pub why: String,
 }

@@ -1,4 +1,4 @@
-//! Who is the master.
+//! The election of the quorum disk's master.
 
 use base::{Mono, NodeId};
 use ha_conf::qdisk::Message;
@@ -17,12 +17,12 @@ impl Disk {
         self.config.settings.score_needed().max(1)
     }
 
-    /// Its score lets it be the master.
+    /// Whether this node's score allows it to be the master.
     pub(super) fn is_fit(&self) -> bool {
         self.score >= self.score_needed()
     }
 
-    /// What this node's heuristics say together.
+    /// Reports the total score of this node's heuristics.
     pub fn scored(&mut self, cx: Cx, score: u32) {
         let was_fit = self.is_fit();
         self.score = score;
@@ -41,17 +41,17 @@ impl Disk {
         self.tick(cx);
     }
 
-    /// It is the master, wants to be, or has not let go yet.
+    /// Whether this node is the master, is bidding, or has not finished releasing the disk.
     pub fn claims(&self) -> bool {
         self.role != Role::None
     }
 
-    /// Another node could be the master.
+    /// Whether another node could be the master.
     pub fn has_candidate(&self) -> bool {
         self.peers.iter().any(Peer::is_candidate)
     }
 
-    /// Whose side has the votes, as far as this node knows.
+    /// Returns the master, as far as this node knows.
     pub(super) fn master(&self) -> Option<NodeId> {
         if let Role::Master { .. } = self.role {
             return Some(self.config.me);
@@ -59,7 +59,7 @@ impl Disk {
         self.peers.iter().find(|p| p.claims() == Some(Claim::Master)).map(|p| p.node)
     }
 
-    /// After each read.
+    /// Advances the election after each read.
     pub(super) fn decide(&mut self, cx: Cx) {
         let claims: Vec<(NodeId, Claim)> =
             self.peers.iter().filter_map(|p| Some((p.node, p.claims()?))).collect();
@@ -80,7 +80,7 @@ impl Disk {
             Role::None => self.stand_by(cx, &claims, master),
             Role::Bidding { since } => self.bid(cx, since, &claims, master),
             Role::Master { since } => {
-                // One that was fenced sees this node's claim, and lets go.
+                // A fenced master sees this node's claim and releases the disk.
                 let harmless = |node| self.peers.iter().any(|p| p.node == node && p.is_harmless());
                 self.reign(cx, since, master.filter(|m| !harmless(*m)));
             }
@@ -88,7 +88,7 @@ impl Disk {
         }
     }
 
-    /// Bids, or says what it thinks of the bids of others.
+    /// Makes a bid, or votes on the bids of other nodes.
     fn stand_by(&mut self, cx: Cx, claims: &[(NodeId, Claim)], master: Option<NodeId>) {
         let rival = self.peers.iter().any(|p| p.node < self.config.me && p.is_candidate());
         let ready = self.is_fit() && self.side.enough && cx.now >= self.wait_until;
@@ -109,8 +109,8 @@ impl Disk {
         self.vote = vote;
     }
 
-    /// The read before this began after this node's claim was on the disk. Of two that claim it at a time, one sees the
-    /// other's in any case; see the module text.
+    /// Evaluates this node's bid after a read that began once its claim was on the disk. If two nodes claim the disk
+    /// concurrently, at least one sees the other's claim. See the parent module's documentation.
     fn bid(&mut self, cx: Cx, since: Mono, claims: &[(NodeId, Claim)], master: Option<NodeId>) {
         let (me, bid) = (self.config.me, self.bid);
         let votes = self.peers.iter().filter(|p| p.up).map(|p| p.vote(me, bid));
@@ -142,7 +142,7 @@ impl Disk {
             self.release(why);
             return;
         }
-        // The others have had time to say what their sides are now.
+        // The other nodes have had time to publish their current partitions.
         let settled = cx.now >= self.side_since + self.interval;
         if settled
             && !self.side.enough
@@ -158,7 +158,7 @@ impl Disk {
         let overdue: Vec<(NodeId, Option<u64>)> = overdue.map(Peer::notice).collect();
         for (node, life) in overdue {
             self.notices.push(node);
-            // Of a member that started anew, the slot says nothing yet.
+            // The slot says nothing yet about a member that has restarted.
             let member = self.side.members.get(&node).map(|i| i.0);
             if self.config.settings.allow_kill && member.is_some() && member == life {
                 self.log(format!("Telling the cluster to kill node {node}"));
@@ -167,7 +167,7 @@ impl Disk {
         }
     }
 
-    /// Why this node is the master, or not.
+    /// Explains why this node is or is not the master.
     pub(super) fn why(&self, cx: Cx) -> String {
         let needed = self.score_needed();
         match (self.role, self.master()) {

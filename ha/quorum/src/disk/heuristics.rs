@@ -1,24 +1,24 @@
-//! The score of a node: programs that say whether it is fit to go on, such as a ping of the router.
+//! A node's heuristic score, from programs that test whether it is fit to continue, such as a ping of the router.
 
 use ha_conf::Heuristic;
 
-/// A program's results.
+/// The state of one heuristic.
 #[derive(Clone, Debug)]
 struct Result {
     program: String,
     score: u32,
     tko: u32,
-    /// Failures in a row.
+    /// The number of consecutive failures.
     missed: u32,
     up: bool,
 }
 
-/// See the module.
+/// The states of all of a node's heuristics.
 #[derive(Clone, Debug)]
 pub struct Heuristics(Vec<Result>);
 
 impl Heuristics {
-    /// None has said anything yet.
+    /// Creates the state before any heuristic has reported.
     pub fn new(all: &[Heuristic]) -> Heuristics {
         let result = |h: &Heuristic| Result {
             program: h.program.clone(),
@@ -30,7 +30,7 @@ impl Heuristics {
         Heuristics(all.iter().map(result).collect())
     }
 
-    /// The program at that place of the configuration ended. A line for the log where that changes something.
+    /// Records the result of the heuristic at index `place`. Returns a log line if its state has changed.
     pub fn ended(&mut self, place: usize, success: bool) -> Option<String> {
         let result = self.0.get_mut(place)?;
         if success {
@@ -49,7 +49,7 @@ impl Heuristics {
         Some(format!("Heuristic: '{}' missed ({}/{})", result.program, result.missed, result.tko))
     }
 
-    /// The sum of those that are up. Without any heuristic every node has 1 of 1.
+    /// Returns the total score of the heuristics that are up. Without any heuristics, every node scores 1 out of 1.
     pub fn score(&self) -> u32 {
         if self.0.is_empty() {
             return 1;

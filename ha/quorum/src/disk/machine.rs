@@ -1,4 +1,4 @@
-//! The machine: one write and one read an interval, and what follows from their results at once.
+//! The quorum disk state machine: one write and one read per interval, and the immediate consequences of their results.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,86 +10,86 @@ use ha_conf::qdisk::{Message, SLOTS, State, Status};
 use super::peer::{Change, NO_USE, Peer, was_master};
 use super::{Cx, DiskConfig, DiskStatus, Output, Side};
 
-/// What this node is in the election.
+/// This node's role in the election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     None,
-    /// It wants to be the master.
+    /// The node is bidding to become master.
     Bidding {
         since: Mono,
     },
     Master {
         since: Mono,
     },
-    /// It lets go, and the others are not told before the node has done so.
+    /// The node is releasing the disk. The others are not told until it has stopped using the votes.
     Leaving,
 }
 
-/// What is being done to the disk.
+/// The I/O that is in flight.
 #[derive(Clone, Copy, Debug)]
 enum Doing {
     Read,
-    /// This node's slot.
+    /// A write of this node's slot.
     Write {
-        /// The claim in it.
+        /// The number of the claim in the slot, if any.
         claim: Option<u16>,
-        /// What the memory in it is called.
+        /// The number of the unsaved record in the slot, if any.
         memory: Option<u64>,
-        /// It says that this node has ended.
+        /// Whether the slot announces that this node has stopped.
         last: bool,
     },
-    /// Another node's slot.
+    /// An eviction notice written to another node's slot.
     Notice,
 }
 
-/// See the module text of [`super`].
+/// One node's quorum disk state machine. See [`super`] for the protocol.
 #[derive(Debug)]
 pub struct Disk {
     pub(super) config: DiskConfig,
     pub(super) interval: Duration,
-    /// How long a write lets this node claim the disk, from its start.
+    /// How long a write sustains this node's claim, measured from the start of the write.
     pub(super) lease: Duration,
-    /// How long others have to be silent until their claims are over.
+    /// How long another node must be silent before its claim has expired.
     pub(super) patience: Duration,
     pub(super) score: u32,
     pub(super) side: Side,
-    /// Its votes are, or are not, enough with the disk's since then.
+    /// When `side.enough` last changed.
     pub(super) side_since: Mono,
-    /// The other nodes; nobody before the first read.
+    /// The other nodes' slots. Empty before the first read.
     pub(super) peers: Vec<Peer>,
     pub(super) role: Role,
-    /// Until then the claim on the disk holds; none before it is there.
+    /// The expiry of this node's claim, or `None` until the claim is on the disk.
     pub(super) claim_until: Option<Mono>,
     /// The number of this node's latest bid.
     pub(super) bid: u16,
-    /// To others: their bid, and what this node says of it.
+    /// This node's vote on another's bid: the bidder, the bid's number, and the vote.
     pub(super) vote: Option<(NodeId, u16, Message)>,
-    /// Before that, it does not bid.
+    /// The earliest time at which this node may bid.
     pub(super) wait_until: Mono,
-    /// How long the side of the last master goes on without it.
+    /// How long the last master's partition continues without it.
     pub(super) handover: Duration,
-    /// Nobody else could have been the master since.
+    /// The time since which no other node can have been the master.
     pub(super) free_since: Option<Mono>,
-    /// When this node ceased to be the master.
+    /// When this node stopped being the master.
     pub(super) left: Option<Mono>,
-    /// Reads and writes work since.
+    /// The time since which reads and writes have worked.
     pub(super) steady: Option<Mono>,
-    /// Whose slots are to say that they are out.
+    /// The nodes whose slots need an eviction notice.
     pub(super) notices: Vec<NodeId>,
-    /// The next cycle begins at once.
+    /// Whether the next cycle starts immediately.
     pub(super) urgent: bool,
-    /// What is wrong.
+    /// The current I/O error, if any.
     trouble: Option<String>,
     memories: [Memory; 2],
-    /// Which of the two is on the disk for certain: a new one takes the other's place.
+    /// The index of the record that is certainly on the disk. A new record replaces the other one.
     safe: usize,
-    /// Which of the two is the newest.
+    /// The index of the newest record.
     newest: usize,
-    /// The newest is not on the disk yet, and has this number.
+    /// The number of the newest record, if it is not on the disk yet.
     unsaved: Option<u64>,
     writes: u64,
     io: Option<(Doing, Mono)>,
-    /// When the present cycle began, and the next one does.
+    /// When the current cycle began. `due` is the start of the next one.
     began: Mono,
     due: Mono,
     cycle_last: Duration,
@@ -100,7 +100,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// The disk was found just now.
+    /// Creates the state machine for a disk that has just been found.
     pub fn new(cx: Cx, config: DiskConfig) -> Disk {
         let set = &config.settings;
         let interval = Duration::from_secs(set.interval.max(1).into());
@@ -108,7 +108,7 @@ impl Disk {
         let mut disk = Disk {
             interval,
             lease,
-            // Of two clocks, one may be 1% too fast and the other one 1% too slow.
+            // One clock may be 1% too fast and another 1% too slow.
             patience: lease + lease / 32,
             score: 0,
             side: Side::default(),
@@ -146,13 +146,13 @@ impl Disk {
         disk
     }
 
-    /// Time has passed.
+    /// Handles expired timers.
     pub fn tick(&mut self, cx: Cx) {
         self.expire(cx);
         self.go_on(cx);
     }
 
-    /// When [`Disk::tick`] is wanted at the latest.
+    /// Returns the latest time at which [`Disk::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
         let next = match (&self.io, self.ended) {
             (None, false) => self.due,
@@ -161,12 +161,12 @@ impl Disk {
         next.min(self.claim_until.unwrap_or(Mono::NEVER))
     }
 
-    /// What to do next. To be called until there is nothing, after whatever else was called.
+    /// Returns the next action to perform. After any other call, call this until it returns `None`.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// The end of an [`Output::Read`].
+    /// Reports the result of an [`Output::Read`].
     pub fn read_done(&mut self, cx: Cx, result: Result<Vec<u8>, String>) {
         self.expire(cx);
         let Some((Doing::Read, began)) = self.io else { return };
@@ -205,7 +205,7 @@ impl Disk {
         self.go_on(cx);
     }
 
-    /// The end of an [`Output::Write`].
+    /// Reports the result of an [`Output::Write`].
     pub fn write_done(&mut self, cx: Cx, result: Result<(), String>) {
         self.expire(cx);
         let Some((doing @ (Doing::Write { .. } | Doing::Notice), began)) = self.io else { return };
@@ -225,10 +225,10 @@ impl Disk {
         self.go_on(cx);
     }
 
-    /// This node's slot is on the disk as it was when the write began, at `began`.
+    /// Handles a successful write of this node's slot, which has its content as of `began`.
     fn wrote(&mut self, cx: Cx, began: Mono, claim: Option<u16>, memory: Option<u64>) {
         self.safe = if memory == self.unsaved { self.newest } else { self.safe };
-        // The claim before was not over yet: it would have been taken away at the beginning of this call.
+        // The previous claim had not expired, because `expire` would have dropped it at the start of this call.
         if claim != Some(self.bid) || matches!(self.role, Role::None | Role::Leaving) {
             return;
         }
@@ -236,7 +236,7 @@ impl Disk {
         self.claim_until = Some(until);
         self.expire(cx);
         if let Role::Master { .. } = self.role {
-            // The first of these writes has the beginning of this node's term in it.
+            // The first of these writes contains the start of this node's term.
             let memory_bytes = self.memories[self.newest].bytes.clone();
             self.put(Output::Holds { until, memory: memory_bytes });
             if let Some(number) = memory.filter(|n| self.unsaved == Some(*n)) {
@@ -246,8 +246,8 @@ impl Disk {
         }
     }
 
-    /// What the disk remembers belongs to this node's term from now on. Whatever earlier masters had not finished may still
-    /// arrive, and has a lower order.
+    /// Moves the disk's record into this node's term. Unfinished writes of earlier masters may still arrive, but they have a
+    /// lower order.
     pub(super) fn begin_term(&mut self) {
         let last = &self.memories[self.newest];
         let term =
@@ -260,14 +260,14 @@ impl Disk {
     fn fail(&mut self, doing: &str, why: &str) {
         self.steady = None;
         let text = format!("Error {doing} quorum disk: {why}");
-        // One line until it works again: reads and writes may fail in different words.
+        // Log only once until the disk recovers, because reads and writes may fail with different messages.
         if self.trouble.is_none() {
             self.log(text.clone());
         }
         self.trouble = Some(text);
     }
 
-    /// A claim that was not renewed in time is over.
+    /// Drops a claim that was not renewed in time.
     fn expire(&mut self, cx: Cx) {
         if self.claim_until.is_none_or(|until| until > cx.now) {
             return;
@@ -281,7 +281,7 @@ impl Disk {
         self.step_down(cx);
     }
 
-    /// This node claims the disk no longer; the others are told with the next write.
+    /// Withdraws this node's claim. The next write tells the other nodes.
     pub(super) fn step_down(&mut self, cx: Cx) {
         if !matches!(self.role, Role::None | Role::Bidding { .. }) {
             (self.left, self.handover) = (Some(cx.now), self.own_handover());
@@ -291,7 +291,7 @@ impl Disk {
         self.hurry(cx);
     }
 
-    /// Nothing goes on at this node by the disk's votes, after [`Output::LetGo`].
+    /// Confirms, in response to [`Output::LetGo`], that nothing on this node relies on the disk's votes.
     pub fn let_go(&mut self, cx: Cx) {
         self.expire(cx);
         if self.role == Role::Leaving {
@@ -300,14 +300,14 @@ impl Disk {
         self.go_on(cx);
     }
 
-    /// The next cycle begins as soon as it can.
+    /// Starts the next cycle as soon as possible.
     pub(super) fn hurry(&mut self, cx: Cx) {
         self.urgent = true;
         self.due = cx.now;
     }
 
-    /// Has the disk remember `memory`, in place of what it did; [`Output::Remembered`] follows, unless this node is not the
-    /// master by then. A later one stands for those before.
+    /// Replaces the disk's record with `memory`. [`Output::Remembered`] follows if this node is still the master by then. A later
+    /// record supersedes earlier ones.
     pub fn remember(&mut self, cx: Cx, number: u64, memory: Vec<u8>) {
         self.expire(cx);
         if matches!(self.role, Role::Master { .. }) {
@@ -320,7 +320,7 @@ impl Disk {
         self.go_on(cx);
     }
 
-    /// This node's side of the cluster is another one.
+    /// Reports a change in this node's partition.
     pub fn side(&mut self, cx: Cx, side: Side) {
         self.expire(cx);
         if side.enough != self.side.enough {
@@ -331,7 +331,7 @@ impl Disk {
         self.go_on(cx);
     }
 
-    /// A life of a node, and all before, is proven to do nothing any more; none: the one that wrote last.
+    /// Reports that an incarnation of `node` and all earlier ones are fenced. `None` means the incarnation that wrote last.
     pub fn fenced(&mut self, cx: Cx, node: NodeId, life: Option<base::Incarnation>) {
         self.expire(cx);
         for peer in self.peers.iter_mut().filter(|p| p.node == node) {
@@ -341,7 +341,7 @@ impl Disk {
         self.go_on(cx);
     }
 
-    /// Says that this node has ended; [`Output::Ended`] follows.
+    /// Announces on the disk that this node has stopped. [`Output::Ended`] follows.
     pub fn shut_down(&mut self, cx: Cx) {
         self.expire(cx);
         self.ending = true;
@@ -354,13 +354,13 @@ impl Disk {
         self.go_on(cx);
     }
 
-    /// The master lets go: the node first, then the disk.
+    /// Gives up the master role: first the node stops using the votes, then the disk is updated.
     pub(super) fn release(&mut self, why: String) {
         self.role = Role::Leaving;
         self.put(Output::LetGo { why });
     }
 
-    /// Begins what is to be done to the disk next.
+    /// Starts the next I/O, if one is due.
     fn go_on(&mut self, cx: Cx) {
         if self.io.is_some() || self.ended || cx.now < self.due && self.notices.is_empty() {
             return;
@@ -468,21 +468,21 @@ impl Disk {
         }
     }
 
-    /// How long this node's side goes on without it.
+    /// Returns how long this node's partition continues without it.
     pub(super) fn own_handover(&self) -> Duration {
         self.side.handover.max(self.config.handover)
     }
 
-    /// What qdiskd has no use for: a message is not under way.
+    /// Returns the handover time for the slot's message argument, which qdiskd does not use while there is no message.
     fn handover_ms(&self) -> u32 {
         u32::try_from(self.own_handover().as_millis()).unwrap_or(u32::MAX)
     }
 
-    /// All slots, as a read showed them that began then.
+    /// Processes all slots from a read that started at `began`.
     fn take(&mut self, cx: Cx, began: Mono, bytes: &[u8]) {
         let (me, first) = (self.config.me, self.peers.is_empty());
         if first {
-            // The others have as much time to be seen as this node.
+            // Give the other nodes as much time to be seen as this node needs.
             let set = &self.config.settings;
             self.wait_until =
                 cx.now + self.interval * set.tko_up.saturating_add(set.upgrade_wait).saturating_add(1);
@@ -518,7 +518,7 @@ impl Disk {
         self.decide(cx);
     }
 
-    /// What some slot remembers; `place` is where it is in this node's own.
+    /// Adopts a record from any slot if it is newer. `place` is its position if it is in this node's own slot.
     fn recall(&mut self, memory: Memory, place: Option<usize>) {
         if memory.order <= self.memories[self.newest].order {
             return;
@@ -538,7 +538,7 @@ impl Disk {
         }
     }
 
-    /// As people are told.
+    /// Returns the status for display.
     pub fn status(&self, cx: Cx) -> DiskStatus {
         let hangs = self.io.as_ref().is_some_and(|(_, began)| cx.now.since(*began) > self.interval * 2);
         let mut online: Vec<NodeId> = self.peers.iter().filter(|p| p.up).map(|p| p.node).collect();

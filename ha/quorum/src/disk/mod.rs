@@ -1,4 +1,5 @@
-//! The quorum disk, as qdiskd uses it: each node writes a slot of its own once in an interval, and reads those of all. Sans-IO.
+//! The quorum disk, used as qdiskd uses it: in each interval, every node writes its own slot and reads all slots. This module is
+//! sans-IO.
 //!
 //! ```text
 //!  Initializing ──score──▶ Running ──lowest candidate──▶ Running, bids ──others agree──▶ Master
@@ -6,24 +7,26 @@
 //!        └───────score────────┴────────another one claims──────┴──────lets go, lease over───┘
 //! ```
 //!
-//! Only the master's side has the disk's votes, and there is never more than one master, whatever is late, torn, lost or paused:
+//! Only the master's partition has the disk's votes. There is never more than one master, even with delayed, torn or lost I/O and
+//! paused nodes:
 //!
-//! * A *claim* (a bid, or being the master) holds from the start of the write that put it into the slot, for a *lease* of a
-//!   little more than `tko` intervals. Each later write that succeeds renews it from its own start, if the claim is not over by
-//!   then. Every call of the machine first looks whether it is, so that a node that was paused does nothing before that.
-//! * A node becomes the master after a read that began when its claim was on the disk already, and that showed no other claim. Of
-//!   two nodes that claim the disk at a time, the one whose write came later sees the other one's: at most one goes on.
-//! * A claim of another node is over for this one when the node withdrew it, or when a read shows nothing new that began later
-//!   than a lease after the end of the read that showed its last write, and 3% more, for clocks that differ. A write that renews a
-//!   claim arrived within a lease of the one before, so that such a read would show it.
-//! * Of a node that is proven to do nothing any more (fenced), one and a half intervals without a write are enough.
-//! * Nothing but new, whole writes of the node itself are signs of life (ha_conf's `beat`). A slot that is torn, or that
-//!   somebody else wrote into, counts as a claim until its node was silent for long enough.
-//! * Who lets go tells the others only after its own node stopped (`let_go`). They wait for its `handover`, which is in its slot, before they
-//!   begin: in that time, all members of the old master's view have heard of it, or lost it.
+//! * A *claim* (a bid, or the master role) is valid for a *lease* of a little more than `tko` intervals, from the start of the
+//!   write that put it in the slot. Each later successful write renews it from that write's start, unless the claim has expired
+//!   by then. Every call of the state machine checks for expiry first, so a paused node does nothing before that check.
+//! * A node becomes the master after a read that began when its claim was already on the disk, and that showed no other claim. If
+//!   two nodes claim the disk concurrently, the one whose write came later sees the other's claim, so at most one proceeds.
+//! * Another node's claim has ended if that node withdrew it, or if a sufficiently late read shows no new write. That read must
+//!   begin more than a lease, plus 3% for clock drift, after the end of the read that showed the node's last write. A renewing
+//!   write arrives within a lease of the previous one, so such a read would show it.
+//! * For a node that is proven fenced, one and a half intervals without a write are enough.
+//! * Only new, intact writes by the node itself count as heartbeats (`beat` in ha_conf). A slot that is torn, or that another
+//!   node has written, counts as a claim until its node has been silent for long enough.
+//! * A master that releases the disk tells the others only after its own node has stopped using the votes (`let_go`). They then
+//!   wait for the `handover` time in its slot before they take over. Within that time, all members of the old master's view have
+//!   been told or have lost their links to it.
 //!
-//! The disk is a voter, and like every voter it remembers what it took part in: the last epoch, and who votes
-//! ([`ha_conf::memory`]). All nodes carry on the newest memory that they see, and each new master starts from it.
+//! The disk is a voter, and like every voter it persists what it has taken part in: the last epoch and the set of voters
+//! ([`ha_conf::memory`]). All nodes carry forward the newest record that they see, and each new master starts from it.
 
 mod api;
 mod election;

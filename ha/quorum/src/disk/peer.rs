@@ -1,68 +1,69 @@
-//! What the slots of the other nodes tell.
+//! Interprets the other nodes' slots.
 
 use std::time::Duration;
 
 use base::{Mono, NodeId};
 use ha_conf::qdisk::{Beat, Damage, Message, State, Status, beat};
 
-/// In a slot's flags: with the disk's votes this node's side could not go on. qdiskd has no such bit.
+/// A slot flag: this node's partition would be inquorate even with the disk's votes. qdiskd has no such flag.
 pub(super) const NO_USE: u16 = 8;
-/// In a slot's flags: the node was the master a moment ago. qdiskd has no such bit.
+/// A slot flag: the node was the master a moment ago. qdiskd has no such flag.
 pub(super) const WAS_MASTER: u16 = 16;
-/// From here on the flags of such a node say for how long its side may go on without it, in [`HANDOVER_STEP`]s.
+/// From this bit upwards, such a node's flags hold the time for which its partition may continue without it, in
+/// [`HANDOVER_STEP`]s.
 const HANDOVER_SHIFT: u32 = 5;
 const HANDOVER_STEP: Duration = Duration::from_millis(500);
-/// No master's side goes on for longer without it.
+/// The longest time for which a master's partition may continue without it.
 const HANDOVER_MAX: Duration = Duration::from_secs(600);
 
-/// The flags of a node that was the master a moment ago: its term may have been too short for others to see it.
+/// Returns the flags of a node that was the master a moment ago. Its term may have been too short for others to see.
 pub(super) fn was_master(handover: Duration) -> u16 {
     let steps = handover.min(HANDOVER_MAX).as_millis().div_ceil(HANDOVER_STEP.as_millis());
     WAS_MASTER | u16::try_from(steps).unwrap_or_default() << HANDOVER_SHIFT
 }
 
-/// Something that happened to a node.
+/// A change in a node's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Up,
-    /// It stopped writing.
+    /// The node has stopped writing.
     Lost,
-    /// It said so.
+    /// The node has announced its shutdown.
     Shutdown,
-    /// Somebody else wrote that it is out.
+    /// Another node has written an eviction notice for it.
     Evicted,
     Master,
 }
 
-/// Another node's slot, as it was read until now.
+/// What the reads so far have shown about another node's slot.
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub node: NodeId,
-    /// The newest that the node wrote itself.
+    /// The newest status that the node wrote itself.
     pub last: Option<Status>,
-    /// Somebody else wrote into the slot, or it is torn: what the node says now is not known.
+    /// Whether the slot is torn or was written by another node, so that the node's current status is unknown.
     unclear: bool,
-    /// The end of the read that showed something new for the first time. The write began before that.
+    /// The end of the read that first showed the latest write. That write began earlier.
     changed: Mono,
-    /// Nothing new since then, for longer than any claim lasts.
+    /// Whether there has been no new write for longer than any claim lasts.
     silent: bool,
-    /// New writes of one life.
+    /// The number of new writes seen from the current incarnation.
     seen: u32,
-    /// Seen often enough.
+    /// Whether enough writes have been seen for the node to count as up.
     pub up: bool,
-    /// Its present life, as far as it wrote, is proven to do nothing any more; and whether a read has shown its last write
-    /// since.
+    /// Set if the incarnation that wrote last is proven fenced. The value says whether a read has shown its final write since
+    /// then.
     fenced: Option<bool>,
-    /// Its slot says that it is out.
+    /// Whether the slot holds an eviction notice.
     evicted: bool,
-    /// This node had that written.
+    /// Whether this node has requested that notice.
     noticed: bool,
-    /// The last read showed for the first time that it was the master until a moment ago.
+    /// Whether the last read was the first to show that the node was the master until a moment ago.
     pub left: bool,
 }
 
 impl Peer {
-    /// Before anything was read; `now` is the end of the first read.
+    /// Creates the state before any slot has been processed. `now` is the end of the first read.
     pub fn new(node: NodeId, now: Mono) -> Peer {
         Peer {
             node,
@@ -79,8 +80,8 @@ impl Peer {
         }
     }
 
-    /// Takes what a read showed that went from `began` to `ended`. A claim lasts for less than `patience`; of a node that is
-    /// proven to do nothing any more, one that is not written again within `soon` is over.
+    /// Processes the slot from a read that ran from `began` to `ended`. A claim lasts for less than `patience`. If the node is
+    /// proven fenced, its claim ends unless it is rewritten within `soon`.
     pub fn read(
         &mut self,
         (began, ended): (Mono, Mono),
@@ -95,7 +96,7 @@ impl Peer {
         let heard = own.map_or(Beat::Silent, |now| beat(before, &Ok(now.clone())));
         let late_master = |s: &Status| s.flags & WAS_MASTER != 0;
         self.left = heard != Beat::Silent && own.is_some_and(late_master) && !before.is_some_and(late_master);
-        // Who writes on was fenced by some storage alone, and has its claims until it lets go.
+        // A node that keeps writing was only fenced from some storage, and keeps its claims until it releases them.
         self.fenced = self.fenced.filter(|shown| heard == Beat::Silent || !shown).map(|_| true);
         if heard != Beat::Silent {
             let was = before.map_or(State::None, |s| s.state);
@@ -105,7 +106,7 @@ impl Peer {
             self.last = own.cloned();
             return self.wrote(heard, was, tko_up);
         }
-        // The read began after all claims of what it wrote last were over, and nothing has come since.
+        // The read began after all claims in the node's last write had expired, and showed nothing new.
         let patience = if self.fenced.is_some() { soon } else { patience };
         if !self.silent && began >= self.changed + patience {
             self.silent = true;
@@ -132,7 +133,7 @@ impl Peer {
         self.last.as_ref().map_or(State::None, |s| s.state)
     }
 
-    /// A life of it is proven to do nothing any more; none: the one that wrote last.
+    /// Records that an incarnation of the node is fenced. `None` means the one that wrote last.
     pub fn prove_harmless(&mut self, life: Option<u64>) {
         let written = self.last.as_ref().map(|s| s.incarnation);
         if written.is_some_and(|written| life.is_none_or(|last| written <= last)) {
@@ -140,12 +141,12 @@ impl Peer {
         }
     }
 
-    /// It is proven to do nothing any more, and has not written since.
+    /// Whether the node is proven fenced and has not written since.
     pub fn is_harmless(&self) -> bool {
         self.fenced.is_some()
     }
 
-    /// It may be the master now, or is about to be: nobody else may.
+    /// Returns the node's claim if it may be the master or be about to become it. No other node may then be the master.
     pub fn claims(&self) -> Option<Claim> {
         match &self.last {
             _ if self.silent => None,
@@ -156,37 +157,37 @@ impl Peer {
         }
     }
 
-    /// How long its side goes on without it, as a master says.
+    /// Returns the time for which the node's partition continues without it, which a master publishes.
     pub fn handover(&self) -> Duration {
         let said = self.last.as_ref().map_or(0, |s| s.argument);
         Duration::from_millis(said.into()).min(HANDOVER_MAX)
     }
 
-    /// The same of one that was the master a moment ago. None where it does not say: an earlier release.
+    /// Returns that time for a node that was the master a moment ago. Earlier releases do not publish it, which gives `None`.
     pub fn last_handover(&self) -> Option<Duration> {
         let flags = self.last.as_ref().filter(|_| self.left)?.flags;
         Some(HANDOVER_STEP * u32::from(flags >> HANDOVER_SHIFT)).filter(|time| !time.is_zero())
     }
 
-    /// It takes part, and its side could go on with the disk's votes.
+    /// Whether the node is running, and its partition would be quorate with the disk's votes.
     pub fn is_candidate(&self) -> bool {
         let fit = |s: &Status| s.state >= State::Running && s.flags & NO_USE == 0;
         self.up && !self.silent && self.last.as_ref().is_some_and(fit)
     }
 
-    /// It said that it runs, and has been silent for long, as far as somebody could tell who reads since `since`.
+    /// Whether the node claimed to be running but has been silent for too long, judged from reads that have worked since `since`.
     pub fn is_overdue(&self, since: Mono, now: Mono, patience: Duration) -> bool {
         let runs = self.silent && self.state() >= State::Initializing;
         runs && !self.evicted && !self.noticed && now >= since + patience
     }
 
-    /// Its slot is to say that it is out. Who, and which life wrote last.
+    /// Marks the node for an eviction notice. Returns its ID and the incarnation that wrote last.
     pub fn notice(&mut self) -> (NodeId, Option<u64>) {
         self.noticed = true;
         (self.node, self.last.as_ref().map(|s| s.incarnation))
     }
 
-    /// Its word about the bid of that number.
+    /// Returns the node's vote on this node's bid with the number `sequence`.
     pub fn vote(&self, me: NodeId, sequence: u16) -> Option<bool> {
         let said = self.last.as_ref().filter(|s| s.argument == me.0 && s.sequence == sequence)?;
         match said.message {
@@ -197,13 +198,13 @@ impl Peer {
     }
 }
 
-/// What another node says about the disk.
+/// Another node's claim on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Claim {
-    /// It is the master.
+    /// The node is the master.
     Master,
-    /// It wants to be.
+    /// The node is bidding.
     Bid,
-    /// It cannot be read.
+    /// The node's slot cannot be interpreted.
     Unclear,
 }
