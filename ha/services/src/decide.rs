@@ -1,8 +1,8 @@
-//! The placement that lasts.
+//! Finds a stable placement.
 //!
-//! Where things run has a part in where they are put, so a placement may be given up as soon as it is reached. It is therefore
-//! taken for reached, and decided again, until one comes that was there before. That one is planned for; deciding from it leads back
-//! to it.
+//! The current placement influences the next one, so a placement might be abandoned as soon as it is reached. This module
+//! therefore assumes that a placement has been reached and decides again, until a placement repeats. The plan aims for that one,
+//! because deciding from it leads back to it.
 
 use crate::facts::Facts;
 use crate::gather::{Pin, gathered};
@@ -11,20 +11,20 @@ use crate::place::{Trace, place};
 use crate::seats::{Placement, are_alike};
 use crate::settle::{Bars, settle};
 
-/// Placements that are tried. Two or three are usual; after so many the last one is taken.
+/// The maximum number of placements that are tried, after which the last one is used. Two or three are usual.
 const ROUNDS_MAX: usize = 32;
 
 pub(crate) struct Decision {
-    /// What runs.
+    /// The current placement.
     pub now: Placement,
-    /// What is to run.
+    /// The desired placement.
     pub next: Placement,
     pub trace: Trace,
-    /// The trace is of a round in which an earlier placement was taken for reached.
+    /// Whether the trace comes from a round that assumed an earlier placement to be reached.
     pub is_second_thought: bool,
 }
 
-/// `watch`: the service whose trace is wanted.
+/// Decides the placement. `watch` selects the service to trace.
 pub(crate) fn decide(facts: &Facts, watch: Option<usize>) -> Decision {
     let now = marked(facts, facts.now.clone());
     let mut rounds = vec![round(facts, &now, watch)];
@@ -38,7 +38,8 @@ pub(crate) fn decide(facts: &Facts, watch: Option<usize>) -> Decision {
         }
         rounds.push(round(facts, &marked(facts, last.clone()), watch));
     };
-    // What was started on the way there, after something that has stopped since, cannot be started now.
+    // The stable placement may be unreachable: a resource that an intermediate round started after another, which has since
+    // stopped, cannot start now.
     let is_reachable = lasting == 0 || settle(facts, &now, &mut rounds[lasting].0, &mut Bars::none(facts.rm));
     let chosen = if is_reachable { lasting } else { 0 };
     let (next, trace) = rounds.swap_remove(chosen);
@@ -49,7 +50,8 @@ fn round(facts: &Facts, now: &Placement, watch: Option<usize>) -> (Placement, Tr
     gathered(facts, now, |pins| settled(facts, now, pins, watch))
 }
 
-/// Ends, as each pass but the last bars a resource from a node, or lifts the bar of an order for the only time.
+/// Repeats placing and settling until nothing changes. This terminates, because each pass except the last either bars a resource
+/// from a node or lifts an order's bar, which happens only once per order.
 fn settled(facts: &Facts, now: &Placement, pins: &[Pin], watch: Option<usize>) -> (Placement, Trace) {
     let mut bars = Bars::none(facts.rm);
     loop {

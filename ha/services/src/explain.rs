@@ -1,4 +1,4 @@
-//! Why a service is where it is, and not elsewhere: the decision itself, with what it noted on the way.
+//! Explains why a service is placed where it is and not elsewhere, from a trace of the real decision.
 
 use std::fmt;
 
@@ -15,21 +15,21 @@ use crate::{Action, Plan, State};
 /// One service's part in a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Explanation {
-    /// Its name.
+    /// The service's name.
     pub service: String,
-    /// Where it runs.
+    /// Where the service runs now.
     pub now: Vec<Spot>,
-    /// Where it is to run.
+    /// Where the service will run.
     pub planned: Vec<Spot>,
-    /// It was the how-manieth to choose, from 1 on.
+    /// The service's position in the placement order, starting at 1.
     pub turn: usize,
-    /// Each node as a place to run.
+    /// Each node's evaluation for running the service.
     pub nodes: Vec<Candidate>,
-    /// Each node on which it is to run, as a place to be promoted.
+    /// For each node on which the service will run, its evaluation for promotion.
     pub promotion: Vec<Candidate>,
-    /// What restarts, is not touched, or does not run with the rest.
+    /// Notes on the resources that restart, are left untouched, or do not run with the rest.
     pub remarks: Vec<String>,
-    /// Its steps and all that they wait for; those of one list go at once.
+    /// The service's steps and all that they wait for. The steps in one inner list run concurrently.
     pub steps: Vec<Vec<String>>,
 }
 
@@ -38,37 +38,37 @@ pub struct Explanation {
 pub struct Spot {
     /// The node's name.
     pub node: String,
-    /// Whether it is promoted.
+    /// Whether the instance is promoted.
     pub promoted: bool,
 }
 
-/// A node that was looked at.
+/// The evaluation of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidate {
-    /// Its name.
+    /// The node's name.
     pub node: String,
     /// The sum of the terms that are counted.
     pub score: Score,
-    /// Whether it was taken.
+    /// Whether the node was chosen.
     pub chosen: bool,
-    /// Why, or why not.
+    /// Why the node was or was not chosen.
     pub verdict: String,
-    /// In the order in which they were added.
+    /// The parts of the score, in the order in which they were added.
     pub terms: Vec<Term>,
 }
 
 /// A part of a score.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Term {
-    /// How much.
+    /// The amount.
     pub score: Score,
-    /// For what.
+    /// The reason.
     pub why: String,
-    /// A preference that would have left no node is not counted.
+    /// Whether the term is counted. A preference that would have left no node is not.
     pub counted: bool,
 }
 
-/// What the plan for `state` does with `service`, an index of `rm.services`.
+/// Explains what the plan for `state` does with `service`, which is an index into `rm.services`.
 pub fn explain(rm: &Rm, state: &State, service: usize) -> Explanation {
     let facts = Facts::of(rm, state);
     let decision = decide(&facts, Some(service));
@@ -104,7 +104,7 @@ impl View<'_> {
         for &(_, resource, part, counted) in
             trace.parts.iter().filter(|(of, _, part, _)| *of == role && has(part.nodes, node))
         {
-            // What is wrong with the node is said once, and what a later member lacks among the remarks.
+            // Report a problem with the node only once. What a later group member lacks goes into the remarks.
             let is_said = resource != leader && (!counted || self.facts.closed[node] == Some(part.why));
             if part.score != Score::ZERO && !is_said {
                 let whose = if resource == leader {
@@ -126,7 +126,7 @@ impl View<'_> {
         }
     }
 
-    /// By the same keys as nodes are ranked.
+    /// Explains a node's rank, using the same keys as the ranking.
     fn verdict(&self, node: usize, role: Role) -> String {
         let (rm, trace, leader) = (self.facts.rm, &self.decision.trace, self.service.resources.start);
         let (sum, open) = trace.sums[usize::from(role == Role::Promoted)];
@@ -259,7 +259,7 @@ impl View<'_> {
 }
 
 impl Explanation {
-    /// `on n1 (promoted), n2`, or `nowhere`: where it is to run.
+    /// Formats the planned placement, such as `on n1 (promoted), n2` or `nowhere`.
     pub fn whereabouts(&self) -> String {
         whereabouts(&self.planned)
     }

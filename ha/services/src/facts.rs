@@ -1,4 +1,4 @@
-//! The state in the configuration's terms: all that is so wherever services are placed.
+//! Translates the state into the configuration's terms, and derives all facts that do not depend on the new placement.
 
 use std::collections::BTreeMap;
 
@@ -13,33 +13,33 @@ use crate::{Flaw, Instance, Presence, Run, State};
 pub(crate) struct Facts<'a> {
     pub rm: &'a Rm,
     pub state: &'a State,
-    /// There is quorum, or it is not asked for.
+    /// Whether there is quorum, or the policy ignores it.
     pub may_start: bool,
-    /// Nodes that have to be made harmless.
+    /// The nodes that must be fenced.
     pub fences: BTreeMap<NodeId, Why>,
-    /// By node: why it takes nothing.
+    /// For each node, the reason why it accepts no resources, if any.
     pub closed: Vec<Option<Why>>,
-    /// By resource: where it may not run.
+    /// For each resource, the nodes on which it may not run.
     pub bans: Vec<Vec<(Nodes, Why)>>,
-    /// By resource: why it is neither started nor stopped.
+    /// For each resource, the reason why it is neither started nor stopped, if any.
     pub untouched: Vec<Option<Why>>,
     pub verdicts: Verdicts,
-    /// What runs.
+    /// The current placement.
     pub now: Placement,
-    /// What runs and is to be stopped, as the configuration knows nothing of it or it is left over.
+    /// The running instances that must be stopped because they are not configured or are left over.
     pub orphans: Vec<(&'a Instance, &'a Run)>,
     pub links: Links,
 }
 
-/// Constraints by what they are about.
+/// The constraints, indexed by what they refer to.
 pub(crate) struct Links {
-    /// By resource.
+    /// The locations of each resource.
     pub locations: Vec<Vec<usize>>,
-    /// By the resource that follows or avoids.
+    /// The colocations of each dependent resource.
     pub colocations: Vec<Vec<usize>>,
-    /// By the service that is followed or avoided; the dependent of the highest priority first.
+    /// The colocations of each primary service, highest-priority dependent first.
     pub dependents: Vec<Vec<usize>>,
-    /// By the first resource of what comes second.
+    /// The orders, by the first resource of their `then` side.
     pub orders: Vec<Vec<usize>>,
 }
 
@@ -54,7 +54,7 @@ impl Links {
         let mut dependents =
             by(rm.services.len(), &mut rm.colocations.iter().map(|c| rm.resources[c.with].service));
         for list in &mut dependents {
-            // Rules before preferences, which must not get in their way.
+            // Mandatory colocations come first, so that preferences cannot get in their way.
             list.sort_by_key(|&index| {
                 let c = &rm.colocations[index];
                 (c.score != Score::ALWAYS, std::cmp::Reverse(rm.service_of(c.resource).priority))
@@ -146,7 +146,7 @@ impl<'a> Facts<'a> {
         let is_suicide = !self.may_start && self.rm.policy.no_quorum == NoQuorum::Suicide;
         for (&node, &presence) in &self.state.nodes {
             match presence {
-                // A side without quorum fences no other one.
+                // A partition without quorum does not fence other nodes.
                 Presence::Lost if self.may_start => drop(self.fences.insert(node, Why::Lost)),
                 Presence::Lost => {}
                 _ if is_suicide => drop(self.fences.insert(node, Why::NoQuorum)),
@@ -232,7 +232,7 @@ impl<'a> Facts<'a> {
         self.now[resource].push(Seat { role: run.role, fault, ..Seat::new(node, instance.number) });
     }
 
-    /// In a tree, more is restarted than what has failed.
+    /// Marks the enclosing subtree or service as failed, because a tree restarts more than the resource that failed.
     fn spread_failures(&mut self) {
         let rm = self.rm;
         for resource in (0..rm.resources.len()).filter(|&resource| rm.service_of(resource).tree.is_some()) {

@@ -1,4 +1,4 @@
-//! What follows from the failures of the past: by pacemaker's rules for its resources, by rgmanager's for trees.
+//! Derives the consequences of past failures, by Pacemaker's rules for its resources and by rgmanager's for trees.
 
 use std::collections::BTreeMap;
 
@@ -8,21 +8,22 @@ use crate::seats::{ALL, Nodes, only};
 use crate::why::Why;
 use crate::{Failure, Severity, State};
 
-/// All of it.
+/// The consequences of all past failures.
 #[derive(Default)]
 pub(crate) struct Verdicts {
-    /// Resources, and where they may not run.
+    /// Each banned resource, and the nodes on which it may not run.
     pub bans: Vec<(usize, Nodes, Why)>,
-    /// Nodes that take nothing, with the resource that failed there.
+    /// The nodes that a failure put in standby, each with the resource that failed there.
     pub standby: Vec<(usize, usize)>,
-    /// By service and node: since when it would rather be anywhere else.
+    /// By service and node: the time of the failure since which the service prefers any other node.
     pub shunned: BTreeMap<(usize, usize), u64>,
-    /// Independent subtrees and nodes: the last failure was one too many, and is the service's.
+    /// The (independent subtree, node) pairs whose last failure exceeded the limit and so counts for the whole service.
     pub escalated: Vec<(usize, usize)>,
     pub recheck_ms: Option<u64>,
 }
 
-/// The resource of a tree that is restarted for `resource`: the nearest independent one above it, or the root.
+/// Returns the resource of a tree that is restarted when `resource` fails: the nearest enclosing independent subtree, or else the
+/// root.
 pub(crate) fn scope(rm: &Rm, mut resource: usize) -> usize {
     while let Some(parent) = rm.resources[resource].needs.filter(|_| rm.resources[resource].subtree.is_none())
     {
@@ -31,7 +32,7 @@ pub(crate) fn scope(rm: &Rm, mut resource: usize) -> usize {
     resource
 }
 
-/// `index`: resources by name.
+/// Evaluates all recorded failures. `index` maps resource names to indexes.
 pub(crate) fn judge(rm: &Rm, state: &State, index: &BTreeMap<&str, usize>) -> Verdicts {
     let mut verdicts = Verdicts::default();
     let mut scopes: BTreeMap<(usize, usize), Vec<Failure>> = BTreeMap::new();
@@ -45,7 +46,7 @@ pub(crate) fn judge(rm: &Rm, state: &State, index: &BTreeMap<&str, usize>) -> Ve
             verdicts.primitive(rm, resource, node, failures, state.now_ms);
         }
     }
-    // The last first: a subtree stands behind its root, to which it passes failures on.
+    // Go in reverse order, because a subtree comes after the root to which it escalates failures.
     while let Some(((resource, node), mut failures)) = scopes.pop_last() {
         failures.sort_by_key(|failure| failure.at_ms);
         let root = rm.service_of(resource).resources.start;
@@ -58,7 +59,7 @@ pub(crate) fn judge(rm: &Rm, state: &State, index: &BTreeMap<&str, usize>) -> Ve
     verdicts
 }
 
-/// The resources that run nowhere until an admin says so, for their failures.
+/// Returns the resources that their failures have stopped on all nodes until an administrator intervenes.
 pub fn switched_off(rm: &Rm, state: &State) -> Vec<usize> {
     let index = rm.resources.iter().enumerate().map(|(at, resource)| (resource.name.as_str(), at)).collect();
     let bans = judge(rm, state, &index).bans.into_iter();
@@ -68,13 +69,13 @@ pub fn switched_off(rm: &Rm, state: &State) -> Vec<usize> {
 /// A resource that its past failures keep from running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ban {
-    /// An index of [`Rm::resources`].
+    /// An index into [`Rm::resources`].
     pub resource: usize,
-    /// An index of [`Rm::hosts`]; none if it may run nowhere.
+    /// An index into [`Rm::hosts`], or `None` if the ban covers all nodes.
     pub host: Option<usize>,
 }
 
-/// The bans that last until a cleanup, a `failure-timeout` or the node's next join.
+/// Returns the bans that last until a cleanup, a `failure-timeout` or the node's next join.
 pub fn bans(rm: &Rm, state: &State) -> Vec<Ban> {
     let index = rm.resources.iter().enumerate().map(|(at, resource)| (resource.name.as_str(), at)).collect();
     let Verdicts { bans, standby, .. } = judge(rm, state, &index);
@@ -83,7 +84,7 @@ pub fn bans(rm: &Rm, state: &State) -> Vec<Ban> {
     bans.chain(standby.into_iter().map(|(host, resource)| Ban { resource, host: Some(host) })).collect()
 }
 
-/// Whether the last of `failures` asks for one restart more than there may be.
+/// Whether the last of `failures` needs more restarts than `restarts` allows.
 fn is_one_too_many(failures: &[Failure], restarts: Restarts) -> bool {
     let Some((last, max)) = failures.last().zip(restarts.max) else { return false };
     let counts = |failure: &&Failure| {
@@ -127,7 +128,7 @@ impl Verdicts {
         }
     }
 
-    /// Those of its `failures` that are the service's.
+    /// Evaluates a subtree's `failures`, and returns those that escalate to the service.
     fn subtree(&mut self, rm: &Rm, resource: usize, node: usize, failures: &[Failure]) -> Vec<Failure> {
         let Some(subtree) = rm.resources[resource].subtree else { return Vec::new() };
         let is_too_bad = |&at: &usize| {

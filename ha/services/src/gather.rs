@@ -22,7 +22,7 @@ pub(crate) struct Pin {
     pub node: usize,
 }
 
-/// The result of `place`, with the pins that start stranded services. Calls it at most twice per node, plus once.
+/// Returns the result of `place` with the pins that start stranded services. Calls `place` at most twice per node, plus once.
 pub(crate) fn gathered(
     facts: &Facts,
     now: &Placement,
@@ -58,7 +58,7 @@ pub(crate) fn gathered(
     best
 }
 
-/// The mandatory colocations of a service with others.
+/// Returns the mandatory colocations of a service with others.
 fn colocations<'a>(facts: &'a Facts, service: &Service) -> impl Iterator<Item = &'a ha_conf::rm::Colocation> {
     let all = service.resources.clone().flat_map(|resource| &facts.links.colocations[resource]);
     all.map(|&index| &facts.rm.colocations[index]).filter(|colocation| colocation.score == Score::ALWAYS)
@@ -76,7 +76,7 @@ fn is_stranded(facts: &Facts, next: &Placement, service: &Service) -> bool {
         && colocations(facts, service).all(|c| nodes(&next[c.with], c.with_role, |_| true) != 0)
 }
 
-/// The nodes that the service and its primaries all accept: its current one first, then by their combined scores.
+/// Returns the nodes that the service and its primaries all accept: its current one first, then by their combined scores.
 fn candidates(facts: &Facts, now: &Placement, service: &Service) -> Vec<usize> {
     let (hosts, bars, mut parts) = (facts.rm.hosts.len(), Bars::none(facts.rm), Vec::new());
     let involved = colocations(facts, service).flat_map(|c| [c.resource, c.with]);

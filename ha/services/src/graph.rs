@@ -1,7 +1,7 @@
-//! From what runs and what is to run, the steps between them and what each waits for.
+//! Builds the graph of steps that leads from the current placement to the desired one.
 //!
-//! Steps on the way up (start, promote) wait for others in the order of the configuration's events, those on the way down (demote,
-//! stop) in the reverse of it, and no step down waits for one up. So no step waits for itself.
+//! Upward steps (start, promote) wait for each other in the order of the configuration's events, and downward steps (demote,
+//! stop) in the reverse order. No downward step waits for an upward one, so the graph has no cycle.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -16,17 +16,17 @@ use crate::{Action, Instance, Plan, Presence, State, Step};
 
 const DOWN: &[Operation] = &[Demote, Stop];
 
-/// What is to be done in `state`.
+/// Computes the plan for `state`.
 pub fn plan(rm: &Rm, state: &State) -> Plan {
     let facts = Facts::of(rm, state);
     graph(&facts, &decide(&facts, None))
 }
 
-/// A step of a resource.
+/// One of a resource's steps.
 #[derive(Clone, Copy)]
 struct Mark {
     operation: Operation,
-    /// Node and number.
+    /// The node and the instance number.
     place: (usize, usize),
     step: usize,
 }
@@ -34,7 +34,7 @@ struct Mark {
 struct Graph<'a> {
     rm: &'a Rm,
     steps: Vec<Step>,
-    /// By resource.
+    /// The steps of each resource.
     marks: Vec<Vec<Mark>>,
 }
 
@@ -92,7 +92,7 @@ impl Graph<'_> {
         self.steps.len() - 1
     }
 
-    /// What is lost ends with its `fence`, and keeps its place in all orders as a barrier.
+    /// Adds a step. A lost instance ends with its node's `fence`, and keeps its position in all orders as a barrier.
     fn mark(&mut self, resource: usize, operation: Operation, seat: &Seat, fence: Option<usize>) {
         let (name, node) = (&self.rm.resources[resource].name, self.rm.hosts[seat.node].id);
         let action = match fence {
@@ -113,7 +113,7 @@ impl Graph<'_> {
         }
     }
 
-    /// Stops them after the `probes`, one at a time on each node; the steps that all others wait for.
+    /// Stops the orphans after the `probes`, one at a time on each node. Returns the steps that all others wait for.
     fn orphans(&mut self, facts: &Facts, probes: &[usize]) -> Vec<usize> {
         let mut orphans = facts.orphans.clone();
         orphans.sort_by_key(|(instance, run)| (instance.node, Reverse(run.serial)));
@@ -131,7 +131,7 @@ impl Graph<'_> {
         ends
     }
 
-    /// The steps of `resources` on `nodes` that are one of `operations`.
+    /// Returns the steps of `resources` on `nodes` that perform one of `operations`.
     fn of(&self, resources: Range<usize>, operations: &[Operation], nodes: Nodes) -> Vec<usize> {
         let marks = self.marks[resources].iter().flatten();
         marks
@@ -140,7 +140,7 @@ impl Graph<'_> {
             .collect()
     }
 
-    /// All of `later` wait for all of `earlier`.
+    /// Makes all steps in `later` wait for all steps in `earlier`.
     fn link(&mut self, earlier: &[usize], later: &[usize]) {
         let earlier = if earlier.len() > 1 && later.len() > 1 {
             &[self.add(Action::Barrier, earlier.to_vec())]
@@ -181,7 +181,7 @@ impl Graph<'_> {
         }
     }
 
-    /// Has the steps of one instance follow `before` and each other as `sequence` says; the last ones.
+    /// Chains one instance's steps after `before` in the order of `sequence`, and returns the last ones.
     fn thread(
         &mut self,
         sequence: &Sequence,
@@ -211,7 +211,7 @@ impl Graph<'_> {
         }
     }
 
-    /// Each node by itself, or all as one.
+    /// Returns one set per node if `is_local`, or else a single set of all nodes.
     fn scopes(&self, is_local: bool) -> Vec<Nodes> {
         if is_local { (0..self.rm.hosts.len()).map(only).collect() } else { vec![ALL] }
     }
@@ -233,7 +233,8 @@ impl Graph<'_> {
         }
     }
 
-    /// Two that belong together are never apart, and two that must not meet never do: neither comes before the other has gone.
+    /// Orders the steps so that mandatory colocations hold throughout: neither resource starts until the other has stopped
+    /// wherever it would violate the constraint.
     fn colocations(&mut self) {
         for c in self.rm.colocations.iter().filter(|c| c.score.is_infinite()) {
             let is_everywhere =

@@ -1,4 +1,4 @@
-//! What must not be touched, with all that it needs; and what runs twice.
+//! Marks the instances that must not be touched, everything that they depend on, and the instances that are running twice.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use crate::facts::Facts;
 use crate::seats::{Fault, Placement};
 use crate::why::Why;
 
-/// `now` with these marks.
+/// Returns `now` with those marks applied.
 pub(crate) fn marked(facts: &Facts, mut now: Placement) -> Placement {
     let rm = facts.rm;
     let mut held: Vec<(usize, usize)> = Vec::new();
@@ -23,7 +23,7 @@ pub(crate) fn marked(facts: &Facts, mut now: Placement) -> Placement {
     while let Some((resource, node)) = held.pop() {
         for (needed, is_local) in needs(facts, resource) {
             for other in needed {
-                // Of a clone, the instance beside it is enough.
+                // Of a clone, the instance on the same node is enough.
                 let is_local = is_local || now[other].iter().any(|seat| seat.node == node);
                 let free = now[other]
                     .iter_mut()
@@ -51,7 +51,7 @@ pub(crate) fn marked(facts: &Facts, mut now: Placement) -> Placement {
     now
 }
 
-/// The resources that `resource` cannot do without, and whether that is so only of those on its node.
+/// Returns the resources that `resource` depends on, each with whether only the instances on its own node matter.
 fn needs(facts: &Facts, resource: usize) -> Vec<(Range<usize>, bool)> {
     let rm = facts.rm;
     let whole = |other: usize| {

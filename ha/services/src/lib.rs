@@ -1,4 +1,5 @@
-//! Where services run, and how they get there: a function from the configuration ([`ha_conf::rm`]) and a [`State`] to a [`Plan`].
+//! Decides where services run and how they get there: a function from the configuration ([`ha_conf::rm`]) and a [`State`] to a
+//! [`Plan`].
 //!
 //! ```text
 //!   Rm, State ─▶ facts: what may run where ─▶ place: scores, service by service ─▶ settle: what lacks its order, what restarts
@@ -6,17 +7,19 @@
 //!                                               └────── until nothing changes ───────┴─▶ plan: a graph of actions, or explain
 //! ```
 //!
-//! It asks no clock and no chance, so all nodes that have the same state make the same plan. Of every plan holds:
+//! The function uses neither a clock nor randomness, so all nodes with the same state compute the same plan. Every plan has these
+//! invariants:
 //!
-//! - Nothing starts or is promoted before every lost node is fenced, and every new one has said what runs on it.
-//! - What did not stop still runs: its node is fenced.
-//! - What moves has stopped before it starts, and what is promoted elsewhere was demoted before.
-//! - Steps that do not wait for each other may go in any order: colocations of `INFINITY` and `-INFINITY`, `exclusive` and orders
-//!   hold all the way.
-//! - Once it is carried out, the next plan is empty: nothing is started where it would be moved away from at once.
+//! - Nothing starts or is promoted until every lost node is fenced and every new node has reported what runs on it.
+//! - A resource that failed to stop counts as running, so its node is fenced.
+//! - A resource that moves is stopped before it is started, and an instance is demoted before one is promoted elsewhere.
+//! - Steps that do not wait for each other may run in any order. Colocations of `INFINITY` and `-INFINITY`, `exclusive`, and
+//!   orders hold throughout.
+//! - Once a plan has been executed, the next plan is empty. Nothing is started on a node from which it would immediately be
+//!   moved.
 //!
-//! A plan is for a state in which no action is under way. Where one of its steps fails or the state changes otherwise, the rest of it
-//! is void.
+//! A plan assumes that no action is in flight. If one of its steps fails, or the state changes in any other way, the rest of the
+//! plan is invalid.
 
 mod decide;
 mod explain;

@@ -1,7 +1,9 @@
-//! One pass over all services: each takes the best nodes that it may have, after those that it follows or avoids.
+//! One placement pass over all services. Each takes the best nodes that it may have, after the services that it follows or
+//! avoids.
 //!
-//! Rules (`INFINITY`, `-INFINITY`, `exclusive`) close nodes. Preferences are added one by one, each unless it would leave no node:
-//! those of the later members of a group, finite colocations, and what the services want that follow or avoid this one.
+//! Mandatory rules (`INFINITY`, `-INFINITY`, `exclusive`) exclude nodes. Preferences are added one by one, each unless it would
+//! leave no node. They come from a group's later members, from finite colocations, and from the services that follow or avoid
+//! this one.
 
 use std::cmp::Reverse;
 
@@ -15,16 +17,16 @@ use crate::seats::{ALL, Nodes, Placement, Seat, beside, has, nodes, only};
 use crate::settle::Bars;
 use crate::why::Why;
 
-/// How one service came to its nodes.
+/// A record of how one service's nodes were chosen.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Trace {
-    /// So many chose before it.
+    /// The number of services that were placed before this one.
     pub turn: usize,
-    /// Resources that each node had by then.
+    /// The number of resources on each node at that point.
     pub load: [usize; NODES_MAX],
-    /// For which role, of which resource, and whether it was counted.
+    /// The score parts, each with its role, its resource, and whether it was counted.
     pub parts: Vec<(Role, usize, Part, bool)>,
-    /// The sums for running and for being promoted, and the nodes that could be had.
+    /// The total scores for running and for promotion, each with the eligible nodes.
     pub sums: Vec<(Scores, Nodes)>,
 }
 
@@ -33,24 +35,24 @@ struct Pass<'a> {
     rm: &'a Rm,
     now: &'a Placement,
     bars: &'a Bars,
-    /// By resource: what it wants by itself.
+    /// Each resource's own scores.
     own: Vec<Scores>,
-    /// By service: the same of all its resources.
+    /// Each service's scores, combined from all its resources.
     wishes: Vec<Scores>,
     next: Placement,
     load: [usize; NODES_MAX],
-    /// By node, of services that are no clones: how many still run there and have not chosen, and how many have chosen it. Each
-    /// for those that are not exclusive, and those that are.
+    /// For each node, the number of non-clone services that still run there and have not been placed yet. `placed` counts those
+    /// that have been placed there. Each pair holds the non-exclusive count, then the exclusive one.
     sitting: [[usize; 2]; NODES_MAX],
     placed: [[usize; 2]; NODES_MAX],
-    /// By service: the last search for dependents that has met it.
+    /// For each service, the last search for dependents that visited it.
     met: Vec<usize>,
     searches: usize,
     watch: Option<usize>,
     trace: Trace,
 }
 
-/// Where everything is to be, and how the service `watch` came to that.
+/// Returns the desired placement, and the trace for the service `watch`.
 pub(crate) fn place(
     facts: &Facts,
     now: &Placement,
@@ -122,7 +124,7 @@ impl Pass<'_> {
         sum
     }
 
-    /// The nodes on which a service that is no clone is in `placement`, each with 1 where it is exclusive.
+    /// Returns the nodes that a non-clone service occupies in `placement`, each with 1 if the service is exclusive and otherwise 0.
     fn tenancy(
         &self,
         service: &Service,
@@ -135,7 +137,8 @@ impl Pass<'_> {
         (0..NODES_MAX).filter(move |&node| has(on, node)).map(move |node| (node, sort))
     }
 
-    /// Who chooses when: by priority, then who has most to lose; and each after those that it follows or avoids.
+    /// Returns the placement order: by priority, then by which service has the most to lose. Each service comes after those that
+    /// it follows or avoids.
     fn turns(&self) -> Vec<usize> {
         let rm = self.rm;
         let mut waiting: Vec<(usize, bool)> =
@@ -168,7 +171,7 @@ impl Pass<'_> {
         }
     }
 
-    /// The nodes that colocations close for `resource` in `role`.
+    /// Returns the nodes that colocations exclude for `resource` in `role`.
     fn rules(&self, resource: usize, role: Role) -> Vec<Part> {
         let (rm, links) = (self.rm, &self.facts.links);
         let mut parts = Vec::new();
@@ -191,7 +194,7 @@ impl Pass<'_> {
         parts
     }
 
-    /// The nodes that `exclusive` closes. Nobody is driven from a node by one that is not there already.
+    /// Returns the nodes that `exclusive` rules out. A service is never displaced by one that is not already on its node.
     fn exclusion(&mut self, service: &Service) -> Option<Part> {
         let mut home = 0;
         for (node, sort) in self.tenancy(service, self.now) {
@@ -223,7 +226,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Adds what those want that follow or avoid the service of `leader`, and those that follow them.
+    /// Adds the preferences of the services that follow or avoid the service of `leader`, and transitively those of their
+    /// dependents.
     fn listen(&mut self, sum: &mut Scores, leader: usize, role: Role) {
         let (rm, dependents) = (self.rm, &self.facts.links.dependents);
         let service = rm.resources[leader].service;
@@ -247,7 +251,7 @@ impl Pass<'_> {
                 self.note(role, leader, &open.map(part).collect::<Vec<_>>(), is_counted);
             }
             if is_counted {
-                // Who avoids one that avoids us has no opinion of where we are.
+                // A service that avoids one that avoids this service has no preference about this one's node.
                 let further = dependents[dependent].iter().rev();
                 let further =
                     further.filter(|&&next| weight > Score::ZERO || rm.colocations[next].score > Score::ZERO);
@@ -270,7 +274,7 @@ impl Pass<'_> {
             if resource == leader {
                 sum = sheet;
             } else {
-                // No tree moves for a part that it has given up.
+                // A tree does not move for the sake of a subtree that it has abandoned.
                 is_heard = is_heard && service.tree.is_none() && sum.consider(&sheet);
             }
             if is_watched {
@@ -286,7 +290,7 @@ impl Pass<'_> {
         if open != 0 {
             self.listen(&mut sum, leader, Role::Started);
         }
-        // What others want decides between the nodes that it may have, and opens none.
+        // Other services' preferences only choose among the eligible nodes, and never make a node eligible.
         let places = self.places(service, &sum, open);
         for (resource, sheet) in service.resources.clone().zip(&sheets) {
             let may = |seat: &&Seat| {
@@ -307,7 +311,7 @@ impl Pass<'_> {
         }
     }
 
-    /// The seats of `resource`: those that are held, and of those `offered` as many as it may have beside them.
+    /// Returns the instances of `resource`: those that are held, and as many of those `offered` as it may have in addition.
     fn seats<'s>(
         &self,
         service: &Service,
@@ -328,14 +332,14 @@ impl Pass<'_> {
         seats
     }
 
-    /// The nodes of `open`, the best first.
+    /// Returns the nodes in `open`, best first.
     fn ranked(&self, service: &Service, sum: &Scores, open: Nodes) -> Vec<usize> {
         let (index, home) =
             (self.rm.resources[service.resources.start].service, self.home(service, Role::Started));
         let mut ranked: Vec<usize> = (0..NODES_MAX).filter(|&node| has(open, node)).collect();
         ranked.sort_by_cached_key(|&node| {
             let (score, is_home) = (sum.0[node], has(home, node));
-            // As in pacemaker, one that has no reason at all to be anywhere goes where least is.
+            // As in Pacemaker, a service with no preference at all goes to the least loaded node.
             let stays = is_home && (score > Score::ZERO || self.facts.state.stays_put);
             (
                 self.facts.verdicts.shunned.get(&(index, node)),
@@ -348,7 +352,7 @@ impl Pass<'_> {
         ranked
     }
 
-    /// Where the instances of `service` are to be.
+    /// Chooses the nodes for the instances of `service`.
     fn places(&self, service: &Service, sum: &Scores, open: Nodes) -> Vec<Seat> {
         let (max, node_max, is_unique) =
             service.clone.map_or((1, 1, false), |c| (c.max, c.node_max, c.unique));
@@ -361,7 +365,7 @@ impl Pass<'_> {
         let there = &self.now[service.resources.start];
         let on = |seats: &[Seat], node: usize| seats.iter().filter(|seat| seat.node == node).count();
         let (mut ranked, mut wanted) = (self.ranked(service, sum, open), Vec::new());
-        // No node has a second instance while another one could have its first.
+        // No node gets a second instance while another could get its first.
         for round in 0..node_max {
             let free = ranked.iter().filter(|&&node| on(&places, node) <= round);
             wanted.extend(free.take(max.saturating_sub(places.len() + wanted.len())));

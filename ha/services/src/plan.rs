@@ -1,43 +1,43 @@
-//! What is to be done, as a graph.
+//! A plan, which is a graph of actions.
 
 use base::NodeId;
 use ha_conf::rm::{Operation, Rm};
 
 use crate::Instance;
 
-/// From a state to the one that the configuration asks for.
+/// The actions that lead from a state to the one that the configuration calls for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// No step waits for itself, by whatever way.
+    /// The steps, whose dependencies contain no cycle.
     pub steps: Vec<Step>,
-    /// When a failure is forgotten next: a plan is due then, even if nothing has happened.
+    /// The time at which the next failure expires. A new plan is due then, even if nothing else has happened.
     pub recheck_ms: Option<u64>,
 }
 
 /// An action in a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// What.
+    /// The action to perform.
     pub action: Action,
-    /// It begins when all of these steps have succeeded.
+    /// The steps that must succeed before this one starts.
     pub after: Vec<usize>,
 }
 
-/// Something to be done.
+/// An action that a plan can contain.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Action {
-    /// The node looks what runs on it.
+    /// The node checks which resources run on it.
     Probe(NodeId),
-    /// The node is made harmless.
+    /// The node is fenced.
     Fence(NodeId),
     /// A resource's agent is run.
     Agent(Operation, Instance),
-    /// Nothing: many steps wait for many others through it.
+    /// A no-op through which many steps wait for many others.
     Barrier,
 }
 
 impl Action {
-    /// `start web on n1`
+    /// Describes the action, for example `start web on n1`.
     pub fn text(&self, rm: &Rm) -> String {
         let name = |node: &NodeId| {
             rm.hosts
@@ -63,7 +63,7 @@ impl Action {
 }
 
 impl Plan {
-    /// The steps that go at once if all take the same time, wave after wave; without barriers.
+    /// Groups the steps into successive waves that would run concurrently if all steps took equally long. Barriers are omitted.
     pub fn waves(&self) -> Vec<Vec<usize>> {
         let mut waits: Vec<usize> = self.steps.iter().map(|step| step.after.len()).collect();
         let mut next = vec![Vec::new(); self.steps.len()];

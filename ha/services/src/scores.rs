@@ -1,4 +1,4 @@
-//! What a resource thinks of each node by itself, whatever others do.
+//! A resource's own score for each node, independent of where other resources are placed.
 
 use base::NODES_MAX;
 use ha_conf::rm::{Role, Score};
@@ -8,11 +8,11 @@ use crate::seats::{ALL, Nodes, Placement, Seat, has, nodes, only};
 use crate::settle::Bars;
 use crate::why::Why;
 
-/// For being in a failover domain.
+/// The score for membership in a failover domain.
 const MEMBER: i64 = 1000;
-/// For each step of a priority, from 100 to 1.
+/// The score for each step of priority from 100 to 1.
 const STEP: i64 = 10;
-/// For staying: as much as priorities can differ.
+/// The score for staying under `nofailback`, which equals the largest difference between priorities.
 const NO_FAILBACK: i64 = 100 * STEP;
 
 /// A score for each node.
@@ -34,7 +34,7 @@ impl Part {
 }
 
 impl Scores {
-    /// No opinion of the cluster's `hosts`.
+    /// Returns neutral scores for a cluster of `hosts` nodes.
     pub fn zero(hosts: usize) -> Scores {
         Scores(std::array::from_fn(|node| if node < hosts { Score::ZERO } else { Score::NEVER }))
     }
@@ -48,12 +48,12 @@ impl Scores {
         self
     }
 
-    /// The nodes that are good enough to run on.
+    /// Returns the nodes whose score allows running there.
     pub fn open(&self) -> Nodes {
         (0..NODES_MAX).filter(|&node| self.0[node] >= Score::ZERO).fold(0, |all, node| all | only(node))
     }
 
-    /// Adds somebody's preferences, unless no node would be left; whether it did.
+    /// Adds other preferences unless they would leave no node. Returns whether they were added.
     pub fn consider(&mut self, other: &Scores) -> bool {
         let sum = Scores(std::array::from_fn(|node| self.0[node] + other.0[node]));
         let is_possible = sum.open() != 0;
@@ -63,8 +63,8 @@ impl Scores {
         is_possible
     }
 
-    /// What these wishes are worth to one that is followed or avoided with `weight`. That a dependent dislikes a node is no
-    /// reason to go there for one that it avoids.
+    /// Scales these preferences for a service that is followed or avoided with `weight`. A dependent's dislike of a node is no
+    /// reason for a service that it avoids to go there.
     pub fn weighted(&self, weight: Score) -> Scores {
         Scores(self.0.map(|wish| {
             if weight < Score::ZERO && wish < Score::ZERO { Score::ZERO } else { wish.weighted(weight) }
@@ -72,7 +72,7 @@ impl Scores {
     }
 }
 
-/// The parts of the scores for running `resource`.
+/// Collects the score parts for running `resource`.
 pub(crate) fn to_run(facts: &Facts, now: &Placement, bars: &Bars, resource: usize, parts: &mut Vec<Part>) {
     let (rm, service) = (facts.rm, facts.rm.service_of(resource));
     let home = nodes(&now[resource], Role::Started, Seat::is_at_home);
@@ -111,7 +111,7 @@ pub(crate) fn to_run(facts: &Facts, now: &Placement, bars: &Bars, resource: usiz
     parts.push(Part { nodes: home, score: rm.resources[resource].meta.stickiness, why: Why::Stickiness });
 }
 
-/// The parts of the scores for promoting the service that begins with `resource`.
+/// Collects the score parts for promoting the service whose first resource is `resource`.
 pub(crate) fn to_promote(facts: &Facts, bars: &Bars, resource: usize, parts: &mut Vec<Part>) {
     let (rm, service) = (facts.rm, facts.rm.service_of(resource));
     for (node, host) in rm.hosts.iter().enumerate() {
@@ -129,7 +129,7 @@ pub(crate) fn to_promote(facts: &Facts, bars: &Bars, resource: usize, parts: &mu
     constrained(facts, bars, resource, Role::Promoted, parts);
 }
 
-/// Locations of `resource` in `role`.
+/// Collects the location constraints of `resource` in `role`.
 pub(crate) fn located(facts: &Facts, resource: usize, role: Role, parts: &mut Vec<Part>) {
     for &index in &facts.links.locations[resource] {
         let location = &facts.rm.locations[index];
@@ -144,7 +144,7 @@ fn moved(facts: &Facts, resource: usize, role: Role, parts: &mut Vec<Part>) {
     let is_promotable = service.clone.is_some_and(|clone| clone.promoted_max.is_some());
     let counts = resource == service.resources.start && is_promotable == (role == Role::Promoted);
     let Some(wish) = facts.state.moves.get(&service.name).filter(|_| counts) else { return };
-    // Where it has failed at its goal, the way back is better than a third node and the way back from there.
+    // If the service has failed on the destination, moving straight back is better than going through a third node.
     let goal = facts.rm.hosts.iter().position(|host| wish.to == Some(host.id));
     let mut bans = facts.bans[service.resources.clone()].iter().flatten();
     let has_failed = |why| matches!(why, Why::StartFailed | Why::Unfit | Why::Threshold { .. });

@@ -1,11 +1,12 @@
-//! Placements: which instances of each resource are on which nodes. A node is its index among the configuration's hosts.
+//! Placements, which say on which nodes each resource's instances are. A node is identified by its index among the configured
+//! hosts.
 
 use base::NODES_MAX;
 use ha_conf::rm::Role;
 
 use crate::why::Why;
 
-/// A set of nodes, a bit for each.
+/// A set of nodes as a bitmask.
 pub(crate) type Nodes = u32;
 pub(crate) const ALL: Nodes = (1 << NODES_MAX) - 1;
 
@@ -17,7 +18,7 @@ pub(crate) fn has(nodes: Nodes, node: usize) -> bool {
     nodes & only(node) != 0
 }
 
-/// The seats of each resource, by node and number.
+/// The instances of each resource, sorted by node and number.
 pub(crate) type Placement = Vec<Vec<Seat>>;
 
 /// An instance on a node.
@@ -27,30 +28,30 @@ pub(crate) struct Seat {
     pub number: usize,
     pub role: Role,
     pub fault: Option<Fault>,
-    /// Of one that is there: why it must not be touched.
+    /// For an existing instance: why it must not be touched.
     pub held: Option<Why>,
-    /// Of one that is wanted: up to which role it is there already, and stays so all the way.
+    /// For a desired instance: the highest role that it already has and keeps throughout the plan.
     pub kept: Option<Role>,
-    /// Of one that is wanted and there: why it is not kept.
+    /// For a desired instance that already exists: why it is not kept as it is.
     pub redone: Option<Why>,
 }
 
 /// What is wrong with an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// It has to be demoted.
+    /// The instance must be demoted.
     Role,
-    /// It has to be stopped.
+    /// The instance must be stopped.
     Failed,
-    /// The same, and demoting it was tried in vain.
+    /// The instance must be stopped, and an attempt to demote it has failed.
     Stuck,
-    /// It has to be started anew, and has not failed.
+    /// The instance has not failed, but must be restarted.
     Outdated,
-    /// It runs on another node too.
+    /// The instance is also running on another node.
     Twice,
-    /// It failed, and is left alone.
+    /// The instance has failed and is left alone.
     Blocked,
-    /// It ends with the fencing of its node.
+    /// The instance ends when its node is fenced.
     Lost,
 }
 
@@ -67,23 +68,23 @@ impl Seat {
         self.kept >= Some(role)
     }
 
-    /// Whether it is a reason to stay on its node.
+    /// Whether the instance is a reason to stay on its node.
     pub fn is_at_home(&self) -> bool {
         !matches!(self.fault, Some(Fault::Lost | Fault::Twice))
     }
 }
 
-/// The one of `seats` that is in the same place as `seat`.
+/// Returns the entry in `seats` that has the same node and number as `seat`.
 pub(crate) fn beside<'a>(seats: &'a [Seat], seat: &Seat) -> Option<&'a Seat> {
     seats.iter().find(|other| other.place() == seat.place())
 }
 
-/// The nodes of those `seats` that have `role`, and for which `counts` holds.
+/// Returns the nodes of the `seats` that have `role` and satisfy `counts`.
 pub(crate) fn nodes(seats: &[Seat], role: Role, counts: impl Fn(&Seat) -> bool) -> Nodes {
     seats.iter().filter(|seat| seat.role >= role && counts(seat)).fold(0, |all, seat| all | only(seat.node))
 }
 
-/// Whether the same instances are in the same places, roles and health.
+/// Whether both placements have the same instances with the same nodes, roles and faults.
 pub(crate) fn are_alike(a: &Placement, b: &Placement) -> bool {
     let told = |seat: &Seat| (seat.place(), seat.role, seat.fault);
     a.iter().zip(b).all(|(a, b)| a.iter().map(told).eq(b.iter().map(told)))

@@ -1,4 +1,5 @@
-//! What orders make of a placement: which instances stay as they are, which start anew, and which cannot be where they were put.
+//! Applies order constraints to a placement: which instances stay as they are, which restart, and which cannot run where they
+//! were placed.
 
 use ha_conf::rm::{Order, OrderKind, Rm, Role};
 
@@ -6,13 +7,13 @@ use crate::facts::Facts;
 use crate::seats::{ALL, Fault, Nodes, Placement, Seat, beside, has, nodes};
 use crate::why::Why;
 
-/// Where resources were put in vain. The next pass keeps them from there.
+/// The nodes on which resources were placed but cannot run. The next pass excludes those nodes.
 pub(crate) struct Bars {
-    /// By order: where its second part lacks the first.
+    /// For each order, the nodes on which its `then` side lacks its `first` side.
     pub by_order: Vec<Nodes>,
-    /// By order: it was given a second chance.
+    /// For each order, whether its bar has already been lifted once.
     is_lifted: Vec<bool>,
-    /// By resource: nodes on which it may not start for another reason.
+    /// For each resource, the nodes on which it may not start for another reason.
     pub unfit: Vec<Vec<(usize, Why)>>,
 }
 
@@ -26,7 +27,7 @@ impl Bars {
         }
     }
 
-    /// Lifts bars whose first part has found a place since, each once; whether there was one.
+    /// Lifts the bars whose `first` side has been placed since, at most once per order. Returns whether any was lifted.
     pub fn lift(&mut self, rm: &Rm, next: &Placement) -> bool {
         let mut any = false;
         for (index, order) in rm.orders.iter().enumerate() {
@@ -40,13 +41,14 @@ impl Bars {
     }
 }
 
-/// The nodes on which the second part of `order` has its first, by the seats that count.
+/// Returns the nodes on which the `then` side of `order` has its `first` side, considering only the instances that satisfy
+/// `counts`.
 fn served(rm: &Rm, order: &Order, next: &Placement, counts: fn(&Seat) -> bool) -> Nodes {
     let there = nodes(&next[order.needed], order.first_role, counts);
     if there == 0 || rm.is_interleaved(order) { there } else { ALL }
 }
 
-/// Marks what is kept of `next`, and takes out what cannot be; whether all of it can.
+/// Marks the instances in `next` that are kept, and removes those that are impossible. Returns whether all were possible.
 pub(crate) fn settle(facts: &Facts, now: &Placement, next: &mut Placement, bars: &mut Bars) -> bool {
     let (rm, mut is_whole) = (facts.rm, true);
     for &(resource, role) in &rm.events {
@@ -67,7 +69,7 @@ pub(crate) fn settle(facts: &Facts, now: &Placement, next: &mut Placement, bars:
             keep(seat, role, &now[resource], needs, &restarts);
         }
         let is_free = |seat: &Seat| seat.role >= role && seat.held.is_none();
-        // Where it could go on without a start.
+        // The nodes on which the resource could continue without a start.
         let stays = nodes(&now[resource], role, |seat| seat.fault.is_none())
             & !nodes(&seats, role, |seat| !seat.is_kept(role));
         let mut barred = 0;
@@ -104,7 +106,8 @@ pub(crate) fn settle(facts: &Facts, now: &Placement, next: &mut Placement, bars:
     is_whole
 }
 
-/// Notes whether `seat` has `role` already and keeps it. `needs`: the resource that it needs, with its seats.
+/// Records whether `seat` already has `role` and keeps it. `needs` is the resource that it depends on, with that resource's
+/// instances.
 fn keep(
     seat: &mut Seat,
     role: Role,
@@ -133,7 +136,7 @@ fn keep(
     }
 }
 
-/// The nodes on which the second part of `order` has to make way for what happens to the first.
+/// Returns the nodes on which the `then` side of `order` must stop because of changes to its `first` side.
 fn disturbed(rm: &Rm, order: &Order, now: &Placement, next: &Placement) -> Nodes {
     let (role, now, next) = (order.first_role, &now[order.needed], &next[order.needed]);
     let steady = nodes(next, role, |seat| seat.is_kept(role));

@@ -1,6 +1,6 @@
-//! What is known of nodes and resources, and how news changes it.
+//! The known state of nodes and resources, and how events change it.
 //!
-//! Resources have their names here, so that a state outlives a change of the configuration.
+//! Resources are identified by name here, so that the state survives a configuration change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,58 +10,58 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Action, Plan};
 
-/// Failures that are kept of one resource on one node: one more than any limit can allow.
+/// The number of failures that are kept per resource and node: one more than the highest configurable limit.
 const FAILURES_MAX: usize = COUNT_MAX + 1;
 
-/// All that a plan follows from, beside the configuration.
+/// All inputs to a plan other than the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
-    /// A time that all nodes agree on, and that never goes back.
+    /// A monotonic time that all nodes agree on.
     pub now_ms: u64,
     /// Whether these nodes have quorum.
     pub quorate: bool,
-    /// A node that is not here runs nothing, and that is proven.
+    /// The state of each node. A node that is not listed is proven to run nothing.
     pub nodes: BTreeMap<NodeId, Presence>,
-    /// What runs, or may run.
+    /// The instances that are or may be running.
     pub running: BTreeMap<Instance, Run>,
-    /// By resource and node, the oldest first.
+    /// The failures by resource and node, oldest first.
     pub failures: BTreeMap<(String, NodeId), Vec<Failure>>,
-    /// By service and node: how fit its agent says that an instance is to be promoted. Without a score it is not.
+    /// The agents' promotion scores by service and node. An instance without a score is not promoted.
     pub promotion: BTreeMap<(String, NodeId), Score>,
-    /// Services that an admin enabled or disabled, whatever `autostart` says.
+    /// The services that an administrator has enabled or disabled, overriding `autostart`.
     pub enabled: BTreeMap<String, bool>,
-    /// Services that an admin froze: they are not touched, and not taken over.
+    /// The services that an administrator has frozen. They are neither managed nor taken over.
     pub frozen: BTreeSet<String>,
-    /// Services that an admin stopped for the time being.
+    /// The services that an administrator has stopped temporarily.
     pub stopped: BTreeSet<String>,
-    /// Services that an admin sends somewhere.
+    /// The services that an administrator is moving.
     pub moves: BTreeMap<String, Move>,
-    /// Nothing starts where it does not run already.
+    /// Whether services are locked, so that nothing starts on a node on which it is not already running.
     pub locked: bool,
-    /// Nothing moves for an even load alone, as it does in pacemaker: that is an outage, and each plan that is cut short would
-    /// choose other services for it.
+    /// Whether services stay put instead of moving only to balance the load, as they do in Pacemaker. Such a move is an outage,
+    /// and each interrupted plan would pick different services for it.
     pub stays_put: bool,
 }
 
-/// Where an admin wants a service, or the promoted role of a promotable clone.
+/// Where an administrator wants a service, or the promoted role of a promotable clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Move {
-    /// There, if it can.
+    /// The node to move to, if possible.
     pub to: Option<NodeId>,
-    /// Not there.
+    /// The nodes to move away from.
     pub from: Vec<NodeId>,
 }
 
-/// How a node takes part.
+/// A node's state for planning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Presence {
-    /// It has not said yet what runs on it.
+    /// The node has not reported yet what runs on it.
     Joining,
-    /// It takes services.
+    /// The node accepts services.
     Online,
-    /// It gives its services up, to leave.
+    /// The node is releasing its services in order to leave.
     Leaving,
-    /// It is gone and not fenced: anything may run on it.
+    /// The node is lost and not fenced, so anything may be running on it.
     Lost,
 }
 
@@ -70,62 +70,66 @@ pub enum Presence {
 pub struct Instance {
     /// [`ha_conf::rm::Resource::name`].
     pub resource: String,
-    /// Of a `globally-unique` clone; otherwise 0.
+    /// The instance number in a `globally-unique` clone, or else 0.
     pub number: usize,
-    /// Where.
+    /// The node that the instance is on.
     pub node: NodeId,
 }
 
-/// How an instance runs.
+/// The state of a running instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
-    /// The highest that it may have.
+    /// The highest role that the instance may have.
     pub role: Role,
-    /// What failed, in which role.
+    /// The operation that failed, and the instance's role at the time.
     pub failed: Option<(Operation, Role)>,
-    /// Greater than that of all that ran before its start: what leaves the configuration is stopped by it, the last first.
+    /// Higher than the serial of everything that was running before this instance started. Resources that leave the configuration
+    /// are stopped in descending order of it.
     pub serial: u64,
-    /// Why it cannot stay as it is, though nothing has failed.
+    /// Why the instance cannot stay as it is, although nothing has failed.
     pub flaw: Option<Flaw>,
 }
 
-/// See [`Run::flaw`].
+/// A reason to restart or stop a healthy instance. See [`Run::flaw`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Flaw {
-    /// It was started with other parameters, or an admin wants it restarted.
+    /// The instance was started with different parameters, or an administrator wants it restarted.
     Outdated,
-    /// Its node was fenced, and it was started elsewhere: it is stopped, and the other one goes on.
+    /// The instance's node was fenced, and the resource was started elsewhere. This instance is stopped, and the other one
+    /// continues.
     LeftOver,
 }
 
-/// How far a failure reaches, by its agent's word.
+/// The scope of a failure, according to the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Severity {
-    /// Another try may help.
+    /// A retry may succeed.
     Soft,
-    /// Not on this node.
+    /// The resource cannot run on this node.
     Hard,
-    /// Not on any.
+    /// The resource cannot run on any node.
     Fatal,
 }
 
-/// Something that went wrong.
+/// A recorded failure of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// What.
+    /// The operation that failed.
     pub operation: Operation,
-    /// Of an instance in which role.
+    /// The instance's role at the time.
     pub role: Role,
-    /// How bad.
+    /// The failure's scope.
     pub severity: Severity,
-    /// When.
+    /// The time of the failure.
     pub at_ms: u64,
-    /// Its node has joined anew since: it speaks no more against the node, but a service that it switched off stays off.
+    /// Whether the node has rejoined since. The failure then no longer counts against the node, but a service that it disabled
+    /// stays disabled.
     pub forgiven: bool,
 }
 
 impl State {
-    /// A cluster that does not run yet: all nodes are there, nothing runs, and agents find all instances alike fit to be promoted.
+    /// Returns the state of a cluster that has not started anything: all nodes are online, nothing runs, and all instances have
+    /// the same promotion score.
     pub fn empty(rm: &Rm) -> State {
         let nodes = || rm.hosts.iter().map(|host| host.id);
         let promotable =
@@ -140,7 +144,7 @@ impl State {
         }
     }
 
-    /// `action` succeeded. A probe has found nothing; see [`State::probed`].
+    /// Records that `action` succeeded. A probe is assumed to have found nothing; see [`State::probed`].
     pub fn done(&mut self, action: &Action) {
         match action {
             Action::Barrier => {}
@@ -159,17 +163,17 @@ impl State {
         }
     }
 
-    /// All of `plan` succeeded.
+    /// Records that all steps of `plan` succeeded.
     pub fn carry_out(&mut self, plan: &Plan) {
         plan.waves().into_iter().flatten().for_each(|step| self.done(&plan.steps[step].action));
     }
 
-    /// `operation` failed, or was late. What it was to bring about may be so or not.
+    /// Records that `operation` failed or timed out. It may or may not have taken effect.
     pub fn failed(&mut self, instance: &Instance, operation: Operation, severity: Severity) {
         if operation == Operation::Start {
             self.done(&Action::Agent(operation, instance.clone()));
         }
-        // A monitor's word that comes after the stop is about nothing.
+        // Ignore a monitor result that arrives after the stop.
         let Some(run) = self.running.get_mut(instance) else { return };
         if operation == Operation::Monitor
             && run.failed.is_some_and(|(earlier, _)| earlier == Operation::Stop)
@@ -187,14 +191,14 @@ impl State {
         failures.push(Failure { operation, role: run.role, severity, at_ms: self.now_ms, forgiven: false });
     }
 
-    /// `node` came, or came back.
+    /// Records that `node` has joined or rejoined.
     pub fn joined(&mut self, node: NodeId) {
         self.nodes.insert(node, Presence::Joining);
         let there = self.failures.iter_mut().filter(|((_, on), _)| *on == node);
         there.flat_map(|(_, failures)| failures).for_each(|failure| failure.forgiven = true);
     }
 
-    /// These resources run on `node`, each with its number and role, and no others.
+    /// Records that exactly these resources run on `node`, each with its instance number and role.
     pub fn probed(&mut self, node: NodeId, found: &[(String, usize, Role)]) {
         let Some(presence @ Presence::Joining) = self.nodes.get_mut(&node) else { return };
         *presence = Presence::Online;
@@ -205,19 +209,19 @@ impl State {
         }
     }
 
-    /// `node` is gone, and not fenced yet.
+    /// Records that `node` is lost and not fenced yet.
     pub fn lost(&mut self, node: NodeId) {
         self.nodes.insert(node, Presence::Lost);
     }
 
-    /// `node` is proven to run nothing.
+    /// Records that `node` is proven to run nothing.
     pub fn harmless(&mut self, node: NodeId) {
         self.nodes.remove(&node);
         self.running.retain(|instance, _| instance.node != node);
         self.promotion.retain(|(_, on), _| *on != node);
     }
 
-    /// The [`Run::serial`] of what starts next.
+    /// Returns the [`Run::serial`] for the next instance that starts.
     pub fn next_serial(&self) -> u64 {
         self.running.values().map(|run| run.serial.saturating_add(1)).max().unwrap_or_default()
     }

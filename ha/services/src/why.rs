@@ -1,17 +1,17 @@
-//! Reasons: cheap to note while deciding, and put into words only for who asks.
+//! The reasons for placement decisions. They are cheap to record, and are formatted only on request.
 
 use ha_conf::rm::{NoQuorum, Operation, Rm, Role, Score};
 
-/// Numbers are indices of the configuration's lists, unless they have a name.
+/// A reason for a decision. Unnamed numbers are indexes into the configuration's lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Why {
     Away,
     Lost,
     Leaving,
     Standby,
-    /// A failure of this resource put the node into standby.
+    /// A failure of this resource put the node in standby.
     StandbyAfter(usize),
-    /// This operation failed there.
+    /// The node is fenced because this operation failed there.
     FencedAfter(Operation),
     NodeMaintenance,
     Maintenance,
@@ -19,7 +19,7 @@ pub(crate) enum Why {
     Unmanaged,
     Frozen,
     Blocked,
-    /// This resource is not touched, and needs it.
+    /// The given resource must not be touched, and depends on this one.
     HeldBy(usize),
     Stopped,
     Unpromoted,
@@ -50,17 +50,17 @@ pub(crate) enum Why {
     NoFailback(usize),
     Stickiness,
     Colocation(usize),
-    /// What the dependent of this colocation wants.
+    /// The preference of this colocation's dependent.
     Dependent(usize),
-    /// The dependent of this colocation is not touched, and must not be met.
+    /// This colocation's dependent must not be touched, and must not share a node with this resource.
     Avoided(usize),
-    /// What has to come first by this order does not.
+    /// The `first` side of this order does not run.
     Order(usize),
-    /// What comes first by this order starts or stops.
+    /// The `first` side of this order starts or stops.
     RestartsAfter(usize),
-    /// This resource, which it needs, starts.
+    /// The given resource, which this one depends on, starts.
     RestartsWith(usize),
-    /// This resource, which it needs, has failed and stays so.
+    /// The given resource, which this one depends on, has failed and is not being recovered.
     NeedsFailed(usize),
     Occupied,
     Exclusive,

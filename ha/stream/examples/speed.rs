@@ -1,4 +1,4 @@
-//! What a stream costs the processor: `cargo run --release -p plinth-ha-stream --example speed`.
+//! Measures the CPU cost of a stream: `cargo run --release -p plinth-ha-stream --example speed`.
 #![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "a program that reads how long it ran")]
 
 use base::random::SeededRandom;
@@ -7,7 +7,7 @@ use block::{Buf, TxBatch};
 use ha_link::ClusterKey;
 use plinth_ha_stream::{Card, Cipher, Meeting, Met, Opener, Sealer, Step, Terms};
 
-/// Nanoseconds that this thread has had of a processor, whatever else runs.
+/// Returns this thread's CPU time in nanoseconds, which excludes other load.
 fn spent() -> f64 {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     text.split(' ').next().unwrap().parse().unwrap()
@@ -35,7 +35,7 @@ fn feed(meeting: &mut Meeting, terms: &Terms, mut bytes: &[u8]) -> Step {
     }
 }
 
-/// One direction of a stream.
+/// Sets up one direction of a stream.
 fn stream(cipher: Cipher) -> (Sealer, Opener) {
     let (one, other) = (terms(1, cipher), terms(2, cipher));
     let (mut calling, call) = Meeting::call(&one, &mut SeededRandom::new(1)).unwrap();
@@ -55,7 +55,7 @@ fn wire(batch: &TxBatch) -> Vec<u8> {
     batch.segments.iter().flat_map(|&segment| batch.bytes(segment).to_vec()).collect()
 }
 
-/// A packet of the replicator: a head, and data.
+/// Builds a replicator packet: a header followed by data.
 fn packet(bytes: usize) -> TxBatch {
     let mut batch = TxBatch::default();
     batch.put(&[1; 40]);

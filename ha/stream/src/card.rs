@@ -1,30 +1,30 @@
-//! What the ends of a stream say of themselves, sealed: words of a tag, a length and a value. Unknown ones are skipped.
+//! The encrypted identity that each end sends in the handshake, as tag-length-value fields. Unknown tags are skipped.
 
 use base::Life;
 
 use crate::keys::Cipher;
 use crate::meeting::VERSION;
 
-/// `mycluster/4/12/17`
+/// The node's incarnation, such as `mycluster/4/12/17`.
 const LIFE: u8 = 1;
 /// The node's name in cluster.conf.
 const NAME: u8 = 2;
-/// Who calls: what it can do, the best first. Who answers: what it chose.
+/// From the initiator, the supported ciphers in order of preference. From the responder, the chosen one.
 const CIPHERS: u8 = 3;
-/// The highest version that the speaker knows. By this a later one sees whether somebody between both made them speak a lower one.
+/// The highest version that the sender supports. A later version uses it to detect a downgrade attack.
 const HIGHEST: u8 = 4;
-/// In place of an agreement: why there is none.
+/// The reason for a refusal, sent instead of an agreement.
 const REFUSAL: u8 = 5;
-/// Bytes of a name, and of a reason.
+/// The maximum lengths of a name and of a reason.
 const NAME_BYTES_MAX: usize = 255;
 pub(crate) const REASON_BYTES_MAX: usize = 500;
 
-/// A node.
+/// A node's identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Card {
-    /// Its cluster and its id; start 0 where it is in no cluster at this moment.
+    /// The node's cluster, ID and incarnation. The incarnation number is 0 if the node is not currently in a cluster.
     pub life: Life,
-    /// Its name in cluster.conf.
+    /// The node's name in cluster.conf.
     pub name: String,
 }
 
@@ -34,7 +34,7 @@ impl std::fmt::Display for Card {
     }
 }
 
-/// All that is said at once.
+/// The payload of one handshake message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Words {
     pub card: Card,
@@ -42,7 +42,7 @@ pub(crate) struct Words {
     pub refusal: Option<String>,
 }
 
-/// As much of a text as fits, whole letters, and nothing that moves the cursor of who reads a log.
+/// Truncates untrusted bytes to valid text, and replaces control characters so that it is safe to log.
 pub(crate) fn readable(bytes: &[u8], bytes_max: usize) -> String {
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(bytes_max)]);
     text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
@@ -52,7 +52,7 @@ impl Words {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let mut put = |tag: u8, value: &[u8]| {
-            // No value is longer than its limit, which is far below.
+            // Every value has a limit far below 64 KiB.
             let len = u16::try_from(value.len()).unwrap_or(u16::MAX);
             out.push(tag);
             out.extend(len.to_be_bytes());

@@ -1,4 +1,4 @@
-//! For tests/fuzz: bytes from somebody without the key, and from a node that has it and speaks nonsense.
+//! A fuzz target for tests/fuzz: input from a sender without the key, and from a node that has the key but sends garbage.
 
 use base::random::SeededRandom;
 use base::{Epoch, Incarnation, Life, NodeId};
@@ -13,7 +13,7 @@ fn card(node: u32) -> Card {
     Card { life: Life { cluster, node: NodeId(node), incarnation, epoch }, name: format!("node{node}") }
 }
 
-/// What a node brings that wants to meet the other one of two.
+/// Returns the handshake parameters for one of two nodes.
 pub(crate) fn terms(own: u32) -> Terms {
     Terms {
         key: ClusterKey([3; 32]),
@@ -24,7 +24,7 @@ pub(crate) fn terms(own: u32) -> Terms {
     }
 }
 
-/// Gives a meeting bytes, as much as it wants each time. What it came to, and how much was left.
+/// Feeds `bytes` to a handshake, as much as it accepts each time. Returns the result, and leaves the unused input in `bytes`.
 pub(crate) fn feed(
     meeting: &mut Meeting,
     terms: &Terms,
@@ -45,7 +45,7 @@ pub(crate) fn feed(
     }
 }
 
-/// Both ends of a stream, after a handshake without loss.
+/// Runs a lossless handshake, and returns both ends of the stream.
 pub(crate) fn pair(terms: &[Terms; 2], random: &mut SeededRandom, piece: usize) -> Result<[Met; 2], Step> {
     let [caller, called] = terms;
     let mut listening = Meeting::listen();
@@ -71,12 +71,12 @@ pub(crate) fn pair(terms: &[Terms; 2], random: &mut SeededRandom, piece: usize) 
     }
 }
 
-/// What goes out.
+/// Returns the bytes that a batch puts on the wire.
 pub(crate) fn wire(batch: &TxBatch) -> Vec<u8> {
     batch.segments.iter().flat_map(|&segment| batch.bytes(segment).to_vec()).collect()
 }
 
-/// Reads everything that a stream has, `piece` bytes at most in one go.
+/// Reads everything from a stream, at most `piece` bytes at a time.
 pub(crate) fn drain(opener: &mut Opener, mut stream: &[u8], piece: usize) -> Result<Vec<u8>, crate::Fault> {
     let (mut all, mut to) = (Vec::new(), vec![0; piece.max(1)]);
     loop {
@@ -100,7 +100,7 @@ pub(crate) fn drain(opener: &mut Opener, mut stream: &[u8], piece: usize) -> Res
     }
 }
 
-/// Somebody without the key never gets further than the first words.
+/// Checks that a sender without the key never gets past the first message.
 fn stranger(bytes: &[u8], random: &mut SeededRandom) {
     let terms = terms(1);
     let mut meetings = vec![Meeting::listen()];
@@ -111,7 +111,7 @@ fn stranger(bytes: &[u8], random: &mut SeededRandom) {
     }
 }
 
-/// Records as they come, of each kind and length, and then bytes that nobody sealed.
+/// Sends records of every kind and length, followed by bytes that were never encrypted.
 fn node(bytes: &[u8], random: &mut SeededRandom) {
     let Ok([mut one, mut other]) = pair(&[terms(1), terms(2)], random, 64) else {
         panic!("a handshake without loss");
@@ -139,7 +139,7 @@ fn sealed(sealer: &mut Sealer, kind: u8, data: &[u8]) -> Vec<u8> {
     wire(&batch)
 }
 
-/// Panics where something is wrong.
+/// Runs one fuzz input, and panics if an invariant is violated.
 pub fn fuzz(input: &[u8]) {
     let Some((kind, bytes)) = input.split_first() else { return };
     let mut random = SeededRandom::new(u64::from(*kind));

@@ -1,26 +1,26 @@
-//! The keys of one direction: one cipher, a number for each record, and a new key before they could run out.
+//! The keys for one direction: one cipher, a sequence number for each record, and a rekey before the numbers could run out.
 
 use aes_gcm::Aes256Gcm;
 use aes_gcm::aead::inout::InOutBuf;
 use aes_gcm::aead::{AeadInOut, KeyInit};
 use chacha20poly1305::ChaCha20Poly1305;
 
-/// Bytes of a record's code.
+/// The size of a record's authentication tag.
 pub(crate) const CODE: usize = 16;
-/// Records with one key: 2 GiB at most, where AES-GCM bears 64.
+/// The number of records per key. That is at most 2 GiB, whereas AES-GCM tolerates 64 GiB.
 pub(crate) const KEY_RECORDS_MAX: u64 = if cfg!(test) { 5 } else { 1 << 17 };
 
-/// What seals records.
+/// The cipher that encrypts records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cipher {
-    /// ChaCha20-Poly1305 (RFC 8439): as fast on every machine.
+    /// ChaCha20-Poly1305 (RFC 8439), which is equally fast on every CPU.
     ChaCha20Poly1305,
-    /// AES-256-GCM (NIST SP 800-38D): faster where the processor has instructions for it, and slow elsewhere.
+    /// AES-256-GCM (NIST SP 800-38D), which is faster if the CPU has instructions for it, and slow otherwise.
     Aes256Gcm,
 }
 
 impl Cipher {
-    /// Its number in a handshake.
+    /// Returns the cipher's code in the handshake.
     pub(crate) fn code(self) -> u8 {
         match self {
             Cipher::ChaCha20Poly1305 => 1,
@@ -32,7 +32,7 @@ impl Cipher {
         [Cipher::ChaCha20Poly1305, Cipher::Aes256Gcm].into_iter().find(|cipher| cipher.code() == code)
     }
 
-    /// Those that this machine is quick with, the quickest first.
+    /// Returns the ciphers that are fast on this host, fastest first.
     pub fn of_this_machine() -> &'static [Cipher] {
         #[cfg(target_arch = "x86_64")]
         let quick = std::is_x86_feature_detected!("aes") && std::is_x86_feature_detected!("pclmulqdq");
@@ -58,10 +58,10 @@ enum Sealing {
     Aes(Box<Aes256Gcm>),
 }
 
-/// See the module.
+/// The cipher state for one direction.
 pub(crate) struct Keys {
     sealing: Sealing,
-    /// Of the next record.
+    /// The sequence number of the next record.
     number: u64,
 }
 
@@ -95,8 +95,8 @@ impl Keys {
         code.ok().map(Into::into)
     }
 
-    /// The next number. After the last one, a key follows from which the one before cannot be computed (The Noise Protocol Framework, 4.2,
-    /// REKEY).
+    /// Returns the next sequence number. After the last one, it derives a new key from which the previous one cannot be computed
+    /// (The Noise Protocol Framework, 4.2, REKEY).
     fn take_number(&mut self) -> Option<u64> {
         if self.number == KEY_RECORDS_MAX {
             let mut key = [0; 32];
@@ -111,13 +111,15 @@ impl Keys {
         Some(self.number - 1)
     }
 
-    /// Seals the next record in its place, and gives its code. None for what no cipher takes, which no record is.
+    /// Encrypts the next record in place, and returns its tag. Returns `None` only for input that the cipher rejects, which no
+    /// record is.
     pub fn seal(&mut self, head: &[u8], bytes: &mut [u8]) -> Option<[u8; CODE]> {
         let number = self.take_number()?;
         self.seal_as(number, head, bytes)
     }
 
-    /// Opens the next record, from one place to another or in its own. False where it is not the one that the peer sealed next.
+    /// Decrypts the next record, in place or into another buffer. Returns false if it is not the record that the peer encrypted
+    /// next.
     pub fn open(&mut self, head: &[u8], bytes: InOutBuf<'_, '_, u8>, code: &[u8; CODE]) -> bool {
         let Some(number) = self.take_number() else { return false };
         let nonce = nonce(number);

@@ -1,5 +1,5 @@
-//! A stream between two nodes of a cluster, such as a TCP connection: mutually authenticated by the cluster's key, and encrypted.
-//! Sans-IO: bytes in, bytes out.
+//! An encrypted stream between two cluster nodes, for example over TCP, that is mutually authenticated with the cluster key. This
+//! crate is sans-IO: it consumes and produces bytes.
 //!
 //! ```text
 //!   caller                                         the node that is called
@@ -9,21 +9,21 @@
 //!     │ ◀────────────────────────────────── records ─ │
 //! ```
 //!
-//! The keys are those of a handshake with ephemeral ones: who learns the cluster's key later reads nothing of what was recorded
-//! before. Each record is the next one of its direction, or the stream ends: nothing can be changed, left out, repeated or put
-//! elsewhere. What others see is when something is sent, and how much.
+//! The session keys come from a handshake with ephemeral keys, so an attacker who later learns the cluster key cannot read
+//! recorded traffic. Each record must be the next one in its direction, or the stream ends, so nothing can be modified, dropped,
+//! replayed or reordered. An observer sees only when data is sent, and how much.
 //!
-//! Two ends that cannot meet both know why. Until the keys are proven, what the other end gives as its reason is a hint for the log,
-//! and nothing else follows from it: least of all that something would be sent in the clear.
+//! If the handshake fails, both ends learn why. Until the keys are proven, the peer's stated reason is only a hint for the log
+//! and has no other effect. In particular, it never causes a fallback to plaintext.
 //!
-//! What a later version adds is skipped by this one: unknown words of a handshake, and unknown kinds of records.
+//! This version skips what later versions add: unknown handshake fields and unknown record kinds.
 //!
-//! | part | what it is |
+//! | module | purpose |
 //! |---|---|
-//! | `card` | what the ends say of themselves |
+//! | `card` | the identity that each end presents |
 //! | `meeting` | the handshake |
-//! | `keys` | ciphers, numbers, and new keys |
-//! | `records` | bytes to records and back |
+//! | `keys` | ciphers, sequence numbers and rekeying |
+//! | `records` | conversion between bytes and records |
 
 mod card;
 mod fault;

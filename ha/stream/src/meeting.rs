@@ -1,5 +1,5 @@
-//! The handshake. Each of its messages begins with 8 bytes that have the same form in all versions: `PLNS`, version, kind, and how much
-//! follows. A DRBD's first packet has as many, so that either end knows after these what the other one speaks.
+//! The handshake. Each message starts with an 8-byte header that is the same in all versions: `PLNS`, the version, the kind and
+//! the body length. DRBD's first packet is at least as long, so after 8 bytes each end knows which protocol the other speaks.
 
 use base::{Entropy, Life, NodeId};
 use ha_link::ClusterKey;
@@ -11,39 +11,39 @@ use crate::keys::{CODE, Cipher, Keys};
 use crate::records::{self, Opener, REFUSAL, Sealer, record_bytes};
 
 const MAGIC: [u8; 4] = *b"PLNS";
-/// What is spoken here.
+/// The protocol version of this implementation.
 pub(crate) const VERSION: u8 = 1;
 const HEAD: usize = 8;
-/// Bytes that follow a head at most.
+/// The maximum size of a message body.
 const BODY_BYTES_MAX: usize = 2048;
-/// How packets of DRBD begin, by its versions.
+/// The magic numbers that start DRBD packets in its different versions.
 const DRBD: [&[u8]; 3] = [&[0x83, 0x74, 0x02, 0x67], &[0x83, 0x5a], &[0x86, 0x20, 0xec, 0x20]];
 
 const CALL: u8 = 1;
 const ANSWER: u8 = 2;
-/// Without any proof: a code that says why there will be no answer.
+/// An unauthenticated message with a code that says why there will be no answer.
 const REFUSED: u8 = 3;
 const OTHER_KEY: u8 = 1;
 const OTHER_VERSION: u8 = 2;
 const NOT_IN_THE_CLEAR: u8 = 3;
 
-/// Whether a connection that begins so is of somebody who encrypts: what a node says that does not.
+/// Whether a connection that starts with these bytes is encrypted. A node that does not encrypt uses this to report the mismatch.
 pub fn is_sealed(first: &[u8]) -> bool {
     first.starts_with(&MAGIC)
 }
 
-/// What this end brings, and whom it wants to meet.
+/// This end's handshake parameters, and the peer that it expects.
 #[derive(Clone, Debug)]
 pub struct Terms {
     /// The cluster's key.
     pub key: ClusterKey,
-    /// This node.
+    /// This node's identity.
     pub own: Card,
-    /// The one that is meant, and its name.
+    /// The expected peer's ID and name.
     pub peer: (NodeId, String),
-    /// The peer's last life that is over, as far as this node knows: it is refused, and so are all before.
+    /// The peer's last incarnation that this node knows to have ended. It and all earlier ones are refused.
     pub ended: Option<Life>,
-    /// What records may be sealed with, the best first.
+    /// The acceptable ciphers, in order of preference.
     pub ciphers: Vec<Cipher>,
 }
 
@@ -56,7 +56,7 @@ impl Terms {
         Words { card: self.own.clone(), ciphers, refusal: refusal.map(ToString::to_string) }.encode()
     }
 
-    /// Whether that is the node which is meant, in a life that may still act.
+    /// Checks that the peer is the expected node, in an incarnation that may still act.
     fn check(&self, theirs: &Words) -> Result<(), Fault> {
         if let Some(why) = &theirs.refusal {
             return Err(Fault::Refused(self.name(), why.clone()));
@@ -67,7 +67,7 @@ impl Terms {
             return Err(Fault::OtherNode { found: theirs.card.to_string(), wanted });
         }
         match &self.ended {
-            // Who is in no cluster has no life that could be over.
+            // A node that is in no cluster has no incarnation that could have ended.
             Some(ended) if life.incarnation.0 > 0 && life.is_within(ended) => {
                 Err(Fault::Over { name: self.name(), life: life.clone().into(), ended: ended.clone().into() })
             }
@@ -76,43 +76,43 @@ impl Terms {
     }
 }
 
-/// What follows from some bytes.
+/// The result of feeding bytes to a handshake.
 #[derive(Debug)]
 pub enum Step {
-    /// More of them.
+    /// More input is needed.
     More,
-    /// These go out, and then more.
+    /// Send these bytes, then supply more input.
     Send(Vec<u8>),
-    /// The stream is there.
+    /// The stream is established.
     Met(Box<Met>),
-    /// It will not be. These bytes go out before the connection is closed.
+    /// The handshake has failed. Send these bytes before closing the connection.
     Failed(Fault, Vec<u8>),
 }
 
-/// A stream, and who is at its other end.
+/// An established stream, and the peer's identity.
 #[derive(Debug)]
 pub struct Met {
-    /// What it says of itself.
+    /// The identity that the peer presented.
     pub peer: Card,
-    /// What both use.
+    /// The negotiated cipher.
     pub cipher: Cipher,
-    /// For what is sent.
+    /// Encrypts outgoing data.
     pub sealer: Sealer,
-    /// For what comes. It may have some already.
+    /// Decrypts incoming data. It may already hold some.
     pub opener: Opener,
 }
 
 enum Stage {
-    /// The other end's answer is awaited.
+    /// Waiting for the peer's answer.
     Called(Box<HandshakeState>),
-    /// The other end calls.
+    /// Waiting for the peer's call.
     Listening,
-    /// It called, and has to show that it is there now.
+    /// The peer has called, and must prove that the call was not a replay.
     Unproven(Box<Met>),
     Over,
 }
 
-/// See the module.
+/// The state machine for one end of the handshake.
 pub struct Meeting {
     stage: Stage,
     bytes: Vec<u8>,
@@ -126,7 +126,7 @@ impl std::fmt::Debug for Meeting {
 }
 
 fn message(kind: u8, body: &[u8]) -> Vec<u8> {
-    // No body is longer than its limit.
+    // No body exceeds its limit.
     let len = u16::try_from(body.len()).unwrap_or(u16::MAX);
     [&MAGIC[..], &[VERSION, kind], &len.to_be_bytes(), body].concat()
 }
@@ -149,7 +149,7 @@ fn read(noise: &mut HandshakeState, body: &[u8]) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// The ends of a stream whose handshake is complete.
+/// Builds both directions of a stream from a completed handshake.
 fn met(mut noise: HandshakeState, peer: Card, cipher: Cipher, called: bool) -> Met {
     let (caller, answerer) = noise.dangerously_get_raw_split();
     let (own, theirs) = if called { (caller, answerer) } else { (answerer, caller) };
@@ -158,7 +158,8 @@ fn met(mut noise: HandshakeState, peer: Card, cipher: Cipher, called: bool) -> M
 }
 
 impl Meeting {
-    /// This end connected: what it sends first. None only where `entropy` has nothing to give.
+    /// Starts a handshake as the initiator, and returns the first message to send. Returns `None` only if `entropy` has nothing
+    /// to give.
     pub fn call(terms: &Terms, entropy: &mut dyn Entropy) -> Option<(Meeting, Vec<u8>)> {
         let mut noise = noise(terms, entropy, true)?;
         let body = write(&mut noise, &terms.say(terms.ciphers.clone(), None))?;
@@ -166,17 +167,17 @@ impl Meeting {
         Some((Meeting { stage, bytes: Vec::new(), wanted: HEAD }, message(CALL, &body)))
     }
 
-    /// The other end connected.
+    /// Starts a handshake as the responder.
     pub fn listen() -> Meeting {
         Meeting { stage: Stage::Listening, bytes: Vec::new(), wanted: HEAD }
     }
 
-    /// How many bytes are wanted now: what follows them is for others.
+    /// Returns the number of bytes to supply next. Any further bytes may not belong to the handshake.
     pub fn room(&self) -> usize {
         self.wanted.saturating_sub(self.bytes.len())
     }
 
-    /// Bytes came, no more than [`Meeting::room`].
+    /// Supplies received bytes, at most [`Meeting::room`].
     pub fn received(&mut self, terms: &Terms, entropy: &mut dyn Entropy, bytes: &[u8]) -> Step {
         self.bytes.extend_from_slice(bytes);
         if self.bytes.len() < self.wanted {
@@ -240,7 +241,7 @@ impl Meeting {
         }
     }
 
-    /// The caller's first record.
+    /// Verifies the initiator's first record.
     fn proof(&mut self, terms: &Terms) -> Result<Step, Fault> {
         let head = self.bytes.first_chunk().ok_or(Fault::Changed)?;
         let whole = records::HEAD + record_bytes(*head)? + CODE;
@@ -259,7 +260,7 @@ impl Meeting {
     }
 }
 
-/// The answer to a call came.
+/// Processes the answer to this end's call.
 fn answered(terms: &Terms, mut noise: HandshakeState, body: &[u8]) -> Result<Step, Fault> {
     let malformed = || Fault::Malformed(terms.name());
     let words = read(&mut noise, body).ok_or_else(|| Fault::OtherKey(terms.name()))?;
@@ -280,11 +281,11 @@ fn answered(terms: &Terms, mut noise: HandshakeState, body: &[u8]) -> Result<Ste
 
 type Called = Result<(Met, Vec<u8>), Step>;
 
-/// Somebody calls: what follows for this end, and the answer.
+/// Processes a peer's call, and returns this end's stream and the answer.
 fn called(terms: &Terms, entropy: &mut dyn Entropy, body: &[u8]) -> Result<Called, Fault> {
     let malformed = || Fault::Malformed(terms.name());
     let mut noise = noise(terms, entropy, false).ok_or_else(malformed)?;
-    // This shows the key, before any work with ephemeral keys.
+    // This verifies the key before any work with ephemeral keys.
     let Some(words) = read(&mut noise, body) else {
         let refused = message(REFUSED, &[OTHER_KEY]);
         return Ok(Err(Step::Failed(Fault::OtherKey(terms.name()), refused)));
@@ -300,7 +301,7 @@ fn called(terms: &Terms, entropy: &mut dyn Entropy, body: &[u8]) -> Result<Calle
     })
 }
 
-/// Somebody with the key calls, and says whatever it likes.
+/// Simulates an initiator that has the key and sends an arbitrary payload.
 #[cfg(feature = "fuzzing")]
 pub(crate) fn fuzz_words(called: &Terms, caller: &Terms, entropy: &mut dyn Entropy, words: &[u8]) {
     let words = &words[..words.len().min(BODY_BYTES_MAX / 2)];

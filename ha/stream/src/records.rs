@@ -1,6 +1,7 @@
-//! Bytes to records and back: 4 bytes with kind and length, the sealed bytes, and their code.
+//! Converts between bytes and records. A record has a 4-byte header with its kind and length, the ciphertext, and an
+//! authentication tag.
 //!
-//! Large buffers are sealed in their place, and opened on their way to where they are wanted: a byte is touched once at each end.
+//! Large buffers are encrypted in place and decrypted directly into their destination, so each end touches a byte only once.
 
 use aes_gcm::aead::inout::InOutBuf;
 use block::{Buf, RxBatch, Segment, TxBatch};
@@ -8,16 +9,16 @@ use block::{Buf, RxBatch, Segment, TxBatch};
 use crate::Fault;
 use crate::keys::{CODE, Keys};
 
-/// Bytes of a record before it is sealed.
+/// The maximum plaintext size of a record.
 pub const RECORD_BYTES_MAX: usize = 16 << 10;
-/// Bytes of a record's head.
+/// The size of a record's header.
 pub(crate) const HEAD: usize = 4;
-/// Records that wait to be opened: of a full buffer, at most one is cut and has to be moved.
+/// The size of the receive buffer. When it is full, at most one record is incomplete and has to be moved.
 const ROOM: usize = 8 * (RECORD_BYTES_MAX + HEAD + CODE);
 
-/// Bytes of the stream.
+/// The record kind for stream data.
 const DATA: u8 = 0;
-/// The stream is over before it began: why.
+/// The record kind that rejects the stream before it starts, and gives the reason.
 pub(crate) const REFUSAL: u8 = 1;
 
 fn head(kind: u8, len: usize) -> [u8; HEAD] {
@@ -26,28 +27,28 @@ fn head(kind: u8, len: usize) -> [u8; HEAD] {
     head
 }
 
-/// A [`Sealer`] on its way to another thread.
+/// A [`Sealer`] in a form that can be moved to another thread.
 #[derive(Debug)]
 pub struct LooseSealer(Keys);
 
-/// An [`Opener`] on its way to another thread.
+/// An [`Opener`] in a form that can be moved to another thread.
 #[derive(Debug)]
 pub struct LooseOpener {
     keys: Keys,
-    /// Bytes that were opened and not read, and those that are still sealed.
+    /// The decrypted bytes that have not been read. `sealed` holds those that are still encrypted.
     open: Vec<u8>,
     sealed: Vec<u8>,
 }
 
 impl LooseSealer {
-    /// For the thread that it is on now.
+    /// Converts this back to a sealer for the current thread.
     pub fn settle(self) -> Sealer {
         Sealer::new(self.0)
     }
 }
 
 impl LooseOpener {
-    /// For the thread that it is on now.
+    /// Converts this back to an opener for the current thread.
     pub fn settle(self) -> Opener {
         let mut opener = Opener::new(self.keys);
         opener.put(&self.open);
@@ -57,11 +58,11 @@ impl LooseOpener {
     }
 }
 
-/// Seals what is sent.
+/// Encrypts outgoing data.
 #[derive(Debug)]
 pub struct Sealer {
     keys: Keys,
-    /// Becomes the next batch.
+    /// Reused as the next batch.
     spare: TxBatch,
 }
 
@@ -70,12 +71,12 @@ impl Sealer {
         Sealer { keys, spare: TxBatch::default() }
     }
 
-    /// For another thread.
+    /// Prepares the sealer for a move to another thread.
     pub fn loosen(self) -> LooseSealer {
         LooseSealer(self.keys)
     }
 
-    /// One record by itself.
+    /// Encrypts a single standalone record.
     pub(crate) fn record(&mut self, kind: u8, bytes: &[u8]) -> Option<Vec<u8>> {
         let bytes = &bytes[..bytes.len().min(RECORD_BYTES_MAX)];
         let head = head(kind, bytes.len());
@@ -85,13 +86,13 @@ impl Sealer {
         Some(out)
     }
 
-    /// Makes records of everything that a send has. Its buffers are sealed where they are.
+    /// Converts a whole send batch into records. Its buffers are encrypted in place.
     pub fn seal(&mut self, batch: &mut TxBatch) -> Result<(), Fault> {
         let mut sealed = std::mem::take(&mut self.spare);
         sealed.bufs = std::mem::take(&mut batch.bufs);
         for segment in &batch.segments {
             let (Segment::Header { start, len } | Segment::Buf { start, len, .. }) = *segment else {
-                // Only a target sends what cannot be sealed where it is.
+                // Only an iSCSI target sends segments that cannot be encrypted in place.
                 return Err(Fault::Changed);
             };
             let end = (start + len) as usize;
@@ -119,16 +120,16 @@ impl Sealer {
     }
 }
 
-/// Opens what is received.
+/// Decrypts incoming data.
 pub struct Opener {
     keys: Keys,
-    /// Bytes `start..end` are there. It is away while the kernel writes to it.
+    /// The receive buffer, with data at `start..end`. `None` while the kernel is writing to it.
     buffer: Option<Buf>,
     start: usize,
     end: usize,
-    /// At `start`: bytes that were opened in their place and not read yet.
+    /// The number of bytes at `start` that were decrypted in place and have not been read.
     open: usize,
-    /// What follows these of their record.
+    /// The number of bytes of the same record that follow them.
     tail: usize,
 }
 
@@ -138,7 +139,7 @@ impl std::fmt::Debug for Opener {
     }
 }
 
-/// A record that is there whole.
+/// A completely received record.
 struct Whole {
     kind: u8,
     head: [u8; HEAD],
@@ -150,7 +151,7 @@ impl Opener {
         Opener { keys, buffer: Some(Buf::zeroed(ROOM)), start: 0, end: 0, open: 0, tail: 0 }
     }
 
-    /// For another thread.
+    /// Prepares the opener for a move to another thread.
     pub fn loosen(self) -> LooseOpener {
         let there = self.buffer.as_ref().and_then(|buffer| buffer.get(self.start..self.end));
         let (open, rest) = there.unwrap_or_default().split_at(self.open);
@@ -158,8 +159,8 @@ impl Opener {
         LooseOpener { open: open.to_vec(), sealed: sealed.to_vec(), keys: self.keys }
     }
 
-    /// Room for the next bytes of the stream. None where something is there that can be read: that needs the buffer, which is away from here
-    /// to [`Opener::filled`].
+    /// Lends out the buffer for the next receive, until [`Opener::filled`] returns it. Returns `None` if there is data to read,
+    /// because reading needs the buffer.
     pub fn room(&mut self) -> Option<RxBatch> {
         if self.open > 0 || !matches!(self.whole(), Ok(None)) {
             return None;
@@ -174,7 +175,7 @@ impl Opener {
         Some(RxBatch { direct: None, staging })
     }
 
-    /// The room comes back with `bytes` in it.
+    /// Takes the buffer back, with `bytes` newly received bytes in it.
     pub fn filled(&mut self, batch: RxBatch, bytes: usize) {
         let mut buffer = batch.staging;
         let bytes = bytes.min(buffer.len());
@@ -183,7 +184,7 @@ impl Opener {
         self.end += bytes;
     }
 
-    /// The first record, which somebody else received.
+    /// Appends bytes that were received elsewhere, such as the first record.
     pub(crate) fn put(&mut self, bytes: &[u8]) {
         if let Some(room) = self.buffer.as_mut().and_then(|b| b.get_mut(self.end..self.end + bytes.len())) {
             room.copy_from_slice(bytes);
@@ -198,7 +199,7 @@ impl Opener {
         Ok((rest.len() >= len + CODE).then_some(Whole { kind: head[0], head, len }))
     }
 
-    /// Opens a record in its place, and gives its bytes.
+    /// Decrypts a record in place, and returns its plaintext.
     fn open_here(&mut self, whole: &Whole) -> Result<&[u8], Fault> {
         let buffer = self.buffer.as_mut().ok_or(Fault::Changed)?;
         let (bytes, rest) = buffer[self.start + HEAD..self.end].split_at_mut(whole.len);
@@ -206,7 +207,8 @@ impl Opener {
         if self.keys.open(&whole.head, (&mut *bytes).into(), code) { Ok(bytes) } else { Err(Fault::Changed) }
     }
 
-    /// A record that was opened in its place waits to be read. Other kinds than data are of a later version.
+    /// Makes a record that was decrypted in place available for reading. Kinds other than data belong to a later version, and are
+    /// skipped.
     fn keep(&mut self, whole: &Whole) {
         if whole.kind == DATA && whole.len > 0 {
             self.start += HEAD;
@@ -216,7 +218,7 @@ impl Opener {
         }
     }
 
-    /// The first record says that the other end is there now, or why it does not want to be.
+    /// Decrypts the first record, which proves that the peer is live. Returns the reason if the record is a refusal.
     pub(crate) fn prove(&mut self) -> Result<Option<Vec<u8>>, Fault> {
         let whole = self.whole()?.ok_or(Fault::Changed)?;
         let bytes = self.open_here(&whole)?;
@@ -227,7 +229,7 @@ impl Opener {
         Ok(None)
     }
 
-    /// The next bytes of the stream, as many as are there of one record and fit; 0 where there are none.
+    /// Reads the stream's next bytes, from at most one record and as many as fit. Returns 0 if none are available.
     pub fn read(&mut self, to: &mut [u8]) -> Result<usize, Fault> {
         loop {
             if to.is_empty() {
@@ -263,7 +265,7 @@ impl Opener {
     }
 }
 
-/// Bytes of a record, by its head.
+/// Returns a record's length from its header.
 pub(crate) fn record_bytes([_, l0, l1, l2]: [u8; HEAD]) -> Result<usize, Fault> {
     let len = u32::from_be_bytes([0, l0, l1, l2]) as usize;
     if len <= RECORD_BYTES_MAX { Ok(len) } else { Err(Fault::Changed) }

@@ -1,4 +1,4 @@
-//! The channel: frames over a stream, and what proves the cluster's key on them. Sans-IO.
+//! The witness channel: framing over a stream, and authentication with the cluster key. This module is sans-IO.
 //!
 //! ```text
 //!   client                                     server
@@ -8,9 +8,9 @@
 //!     ◀─────────────── answer ──────────────────
 //! ```
 //!
-//! The handshake is `Noise_NNpsk0` (ha/link). Its first message shows the key, but may be a recording: it makes the server do a
-//! handshake and no more. A request counts once it was sealed with the keys that follow, which nobody can have recorded.
-//! A frame is its length in 2 bytes, the greater one first, and so many bytes.
+//! The handshake is `Noise_NNpsk0` (ha/link). Its first message proves the key but may be a replay, so it causes only a handshake
+//! on the server. A request is accepted only if it is encrypted with the resulting session keys, which no recording can contain.
+//! A frame is a 2-byte big-endian length followed by that many bytes.
 
 use std::collections::BTreeMap;
 
@@ -18,24 +18,24 @@ use base::Entropy;
 use ha_link::{ClusterKey, handshake};
 use snow::{HandshakeState, TransportState};
 
-/// What every connection begins with: the protocol and its version.
+/// The first bytes of every connection, which identify the protocol and its version.
 const MAGIC: &[u8; 4] = b"PLW1";
 const PROLOGUE: &[u8] = b"plinth witness 1 ";
-/// A Noise message of the handshake: an ephemeral key and a code.
+/// The size of a Noise handshake message: an ephemeral key and a tag.
 const NOISE: usize = 48;
-/// The code of a sealed frame.
+/// The size of an encrypted frame's authentication tag.
 const CODE: usize = 16;
-/// A cluster's name has so many bytes at most.
+/// The maximum length of a cluster name.
 pub const NAME_BYTES_MAX: usize = 15;
-/// The first frame.
+/// The maximum size of the first frame.
 const FIRST_BYTES_MAX: usize = MAGIC.len() + NAME_BYTES_MAX + NOISE;
-/// Bytes of a request or an answer.
+/// The maximum size of a request or reply.
 pub const MESSAGE_BYTES_MAX: usize = 8 * 1024;
 
-/// Keys by the names of their clusters.
+/// Cluster keys by cluster name.
 pub type Keys = BTreeMap<String, ClusterKey>;
 
-/// Why an end gives up.
+/// Why one end closes the connection.
 #[expect(missing_docs, reason = "each variant says it in its text")]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
@@ -56,7 +56,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// What the other end is told. It is not sealed, so that nothing but a text may follow from it.
+    /// Returns the code that is sent to the peer. It is unauthenticated, so it may only be used for an error message.
     fn code(&self) -> Option<u8> {
         match self {
             Fault::Foreign => Some(1),
@@ -75,34 +75,34 @@ impl Fault {
         }
     }
 
-    /// The last frame of a connection that ends for this.
+    /// Returns the last frame to send before closing the connection for this fault.
     pub fn farewell(&self) -> Option<Vec<u8>> {
         self.code().map(|code| frame(&[code]))
     }
 }
 
-/// `body`, which is no longer than a message may be, with its length.
+/// Prefixes `body` with its length. The body must not exceed the message size limit.
 fn frame(body: &[u8]) -> Vec<u8> {
     let length = u16::try_from(body.len()).unwrap_or(u16::MAX);
     [&length.to_be_bytes(), body].concat()
 }
 
-/// Bytes as they come, and the frames in them.
+/// Buffers received bytes and splits them into frames.
 #[derive(Debug, Default)]
 pub struct Frames(Vec<u8>);
 
 impl Frames {
-    /// More came.
+    /// Appends received bytes.
     pub fn put(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }
 
-    /// Nothing is left of a next frame.
+    /// Whether no part of a further frame is buffered.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The next one that is whole. One that is too long is a fault before its bytes are there.
+    /// Returns the next complete frame. An oversized frame is an error as soon as its length is known.
     pub fn next(&mut self, max: usize) -> Result<Option<Vec<u8>>, Fault> {
         let Some((length, rest)) = self.0.split_first_chunk::<2>() else { return Ok(None) };
         let length = usize::from(u16::from_be_bytes(*length));
@@ -115,7 +115,7 @@ impl Frames {
     }
 }
 
-/// The keys of one connection.
+/// The session keys of one connection.
 pub struct Sealed(TransportState);
 
 impl std::fmt::Debug for Sealed {
@@ -129,7 +129,7 @@ impl Sealed {
         noise.into_transport_mode().map(Sealed).map_err(|_| Fault::Unsealed)
     }
 
-    /// A frame with `message` in it.
+    /// Encrypts `message` into a frame.
     pub fn seal(&mut self, message: &[u8]) -> Result<Vec<u8>, Fault> {
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(Fault::TooLong(message.len(), MESSAGE_BYTES_MAX));
@@ -139,7 +139,7 @@ impl Sealed {
         Ok(frame(&sealed[..n]))
     }
 
-    /// The message in the next frame, where it is whole.
+    /// Decrypts the next frame, if it is complete.
     pub fn open(&mut self, frames: &mut Frames) -> Result<Option<Vec<u8>>, Fault> {
         let Some(sealed) = frames.next(MESSAGE_BYTES_MAX + CODE)? else { return Ok(None) };
         let mut message = vec![0; sealed.len()];
@@ -153,14 +153,14 @@ fn prologue(cluster: &str) -> Vec<u8> {
     [PROLOGUE, cluster.as_bytes()].concat()
 }
 
-/// The client's end until the server has answered.
+/// The client's handshake state until the server has replied.
 pub struct Greeting {
     noise: HandshakeState,
     cluster: String,
 }
 
 impl Greeting {
-    /// The first frame.
+    /// Starts a handshake, and returns the first frame.
     pub fn begin(
         cluster: &str,
         key: &ClusterKey,
@@ -176,7 +176,7 @@ impl Greeting {
         Ok((Greeting { noise, cluster: cluster.to_owned() }, frame(&body)))
     }
 
-    /// The server answered with this frame.
+    /// Completes the handshake with the server's reply.
     pub fn finish(mut self, answer: &[u8]) -> Result<Sealed, Fault> {
         if let [code] = answer {
             return Err(Fault::of_code(*code, &self.cluster));
@@ -186,7 +186,7 @@ impl Greeting {
     }
 }
 
-/// The server's end: a frame of a stranger. Gives the cluster, and what to answer.
+/// Processes an unauthenticated client's first frame on the server. Returns the cluster's name, the session keys and the reply.
 pub fn accept(
     first: &[u8],
     keys: &Keys,
@@ -198,7 +198,7 @@ pub fn accept(
     let name = std::str::from_utf8(name).map_err(|_| Fault::Foreign)?;
     let key = keys.get(name).ok_or_else(|| Fault::UnknownCluster(name.to_owned()))?;
     let mut noise = handshake(key, entropy, &prologue(name), false).ok_or(Fault::Unsealed)?;
-    // This shows the key, before any work with ephemeral keys.
+    // This verifies the key before any work with ephemeral keys.
     let read = noise.read_message(first, &mut [0; NOISE]);
     read.map_err(|_| Fault::WrongKey(name.to_owned()))?;
     let mut second = [0; NOISE];
@@ -206,7 +206,7 @@ pub fn accept(
     Ok((name.to_owned(), Sealed::new(noise)?, frame(&second[..n])))
 }
 
-/// The first frame of a connection, where it is whole.
+/// Returns a connection's first frame, if it is complete.
 pub fn first(frames: &mut Frames) -> Result<Option<Vec<u8>>, Fault> {
     frames.next(FIRST_BYTES_MAX)
 }
@@ -227,7 +227,8 @@ mod tests {
         frames.next(MESSAGE_BYTES_MAX).unwrap().unwrap()
     }
 
-    /// A client of `cluster` with `key` and a server: both ends, and the first frame as it was sent.
+    /// Runs a handshake between a server and a client of `cluster` with `key`. Returns both ends and the first frame as it was
+    /// sent.
     fn meet(cluster: &str, key: u8, seed: u64) -> Result<(Sealed, Sealed, Vec<u8>), Fault> {
         let mut random = SeededRandom::new(seed);
         let (greeting, first) = Greeting::begin(cluster, &ClusterKey([key; 32]), &mut random)?;

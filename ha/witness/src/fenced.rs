@@ -1,20 +1,22 @@
-//! Lives that a witness refuses without asking its storage.
+//! The incarnations that a witness refuses without consulting its storage.
 
 use std::collections::BTreeMap;
 
 use base::{Life, NodeId};
 
-/// See the module.
+/// The incarnations that have been fenced, or are being fenced, through this witness.
 #[derive(Debug, Default)]
 pub struct Fenced {
-    /// Those that are being closed out. Two nodes that fence each other at a time: the first one does, the second one is refused.
+    /// The incarnations that are being fenced. If two nodes fence each other concurrently, the first request succeeds and the
+    /// second is refused.
     closing: Vec<Life>,
-    /// The last of each node, by cluster: it gets no vote before it gave up what it had.
+    /// The last fenced incarnation of each node, by cluster. The node gets no vote until it has discarded its state.
     closed: BTreeMap<(String, NodeId), Life>,
 }
 
 impl Fenced {
-    /// Why a node gets nothing here: it was fenced, and still has what it had then. With epoch 0 it has nothing.
+    /// Returns the reason if a node is refused because it was fenced and still has its state from then. A node with epoch 0 has
+    /// no state.
     pub fn refusal(&self, by: &Life) -> Option<String> {
         if by.epoch.0 > 0 && self.closing.iter().any(|last| by.is_within(last)) {
             return Some("it is being fenced".into());
@@ -23,12 +25,12 @@ impl Fenced {
         (by.epoch.0 > 0 && by.is_within(last)).then(|| "it was fenced".into())
     }
 
-    /// The storage begins to close itself to `last`, and all lives before it.
+    /// Records that the storage is starting to fence `last` and all earlier incarnations.
     pub fn closes(&mut self, last: &Life) {
         self.closing.push(last.clone());
     }
 
-    /// It ended with that; `done` where it is closed.
+    /// Records the end of that attempt. `done` says whether it succeeded.
     pub fn closed(&mut self, last: &Life, done: bool) {
         let at = self.closing.iter().position(|l| l == last);
         at.map(|at| self.closing.swap_remove(at));

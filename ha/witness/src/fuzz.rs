@@ -1,4 +1,4 @@
-//! For tests/fuzz: what comes over the witness's channel, from strangers and from nodes.
+//! A fuzz target for tests/fuzz: input on the witness channel from unauthenticated clients and from nodes.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use crate::lease::{Kept, Lease};
 use crate::{Answer, Claim, Request, Who};
 
 const CLUSTER: &str = "fuzz";
-/// Lengths from here on are none.
+/// Length values from here upwards encode a pause.
 const PAUSE: u16 = 0x2000;
 
 fn keys() -> Keys {
     Keys::from([(CLUSTER.to_owned(), ClusterKey([3; 32]))])
 }
 
-/// A stranger's bytes, in pieces of that length, at both ends of a connection.
+/// Feeds an unauthenticated peer's bytes, in pieces of length `piece`, to both ends of a connection.
 fn stranger(bytes: &[u8], piece: usize) {
     let mut random = SeededRandom::new(1);
     let mut frames = Frames::default();
@@ -39,14 +39,14 @@ fn stranger(bytes: &[u8], piece: usize) {
     }
 }
 
-/// Nodes that ask for the vote, each with its own idea of how long it has it.
+/// Nodes that request the vote, each with its own view of how long it holds it.
 struct World {
     now: Mono,
     lease: Lease,
     kept: Kept,
-    /// By id: until when, and in which life.
+    /// For each node: its lease's expiry and its incarnation.
     own: [(Mono, u64); 3],
-    /// Of the last word.
+    /// The sequence number of the last request.
     number: u64,
 }
 
@@ -54,7 +54,7 @@ impl World {
     fn ask(&mut self, claim: Claim) {
         let index = claim.by.node.0 as usize % self.own.len();
         let (until, life) = self.own[index];
-        // Lives only get greater, and an honest node knows whether it has the vote.
+        // Incarnations only increase, and a correct node knows whether it holds the vote.
         let incarnation = claim.by.incarnation.0.max(life);
         let holds = until > self.now && incarnation == life;
         if incarnation > life {
@@ -63,12 +63,12 @@ impl World {
         let by =
             Who { node: NodeId(index as u32 + 1), incarnation: Incarnation(incarnation), epoch: Epoch(1) };
         if claim.number.is_multiple_of(4) {
-            // An old one, on a connection that was given up: nobody hears the answer.
+            // A stale request on an abandoned connection, whose reply nobody receives.
             let _ =
                 self.lease.claim(self.now, &Claim { by, number: claim.number % 16, holds: false, ..claim });
             return;
         }
-        // It goes by a shorter lease before it asks for that.
+        // A node adopts a shorter lease before it requests one.
         let end = self.now + Duration::from_millis(claim.lease_ms.into());
         self.own[index].0 = self.own[index].0.min(end);
         let number = self.next();
@@ -98,9 +98,10 @@ impl World {
     }
 }
 
-/// Reads `input` as a byte that says who speaks, and what it says. Even: a stranger, who gets nothing but a refusal. Odd: nodes with
-/// the key, in requests that each have a length of two bytes before them. From [`PAUSE`] on it is a pause of so many more
-/// milliseconds; a request of a single byte is a restart of the witness. Nothing may panic, and at most one of them has the vote.
+/// Interprets `input` as a byte that selects the sender, followed by its data. An even byte selects an unauthenticated client,
+/// which may get only a refusal. An odd byte selects nodes with the key, whose requests each have a two-byte length prefix. A
+/// length of [`PAUSE`] or more is a pause of the excess in milliseconds, and a one-byte request restarts the witness. Nothing may
+/// panic, and at most one node may hold the vote.
 pub fn fuzz_witness(input: &[u8]) {
     let Some((&who, mut rest)) = input.split_first() else { return };
     if who % 2 == 0 {

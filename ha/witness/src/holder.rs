@@ -1,4 +1,4 @@
-//! Who has a cluster's vote: a node's side. Sans-IO; the witness's side is in `lease`.
+//! A node's side of the lease on a witness's vote. This module is sans-IO, and the witness's side is in `lease`.
 
 use std::time::Duration;
 
@@ -7,73 +7,76 @@ use ha_quorum::disk::Side;
 
 use crate::{Answer, Claim, LEASE_MS_MAX, Who};
 
-/// The lease of a node that nobody can take over from: a slow witness does not cost it its quorum.
+/// The lease of a node that no other node can take over from. It is long, so that a slow witness does not cost the node its
+/// quorum.
 const ALONE: Duration = Duration::from_secs(10);
-/// No lease is shorter.
+/// The minimum lease.
 const LEASE_MIN: Duration = Duration::from_secs(1);
-/// But that of one of two nodes.
+/// The minimum lease in a two-node cluster.
 const LEASE_OF_TWO_MIN: Duration = Duration::from_millis(500);
-/// Part of a lease after which it is renewed.
+/// A lease is renewed after this fraction of its duration has passed (1 in `PART`).
 const PART: u32 = 4;
-/// Of two that ask at a time, the lower one has this head start; of more, each has it before the next.
+/// The head start of each node over the next higher one when several request the vote concurrently.
 const HEAD_START: Duration = Duration::from_millis(50);
-/// Nodes beyond have no later turn.
+/// The maximum number of head starts that a node waits for.
 const TURNS_MAX: u32 = 4;
-/// After the witness did not answer.
+/// The retry delay after the witness has failed to reply.
 const RETRY: Duration = Duration::from_millis(250);
 
-/// What a node wants to do.
+/// A node's next action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Nothing before then, unless something changes.
+    /// Do nothing until this time, unless something changes.
     Wait(Mono),
-    /// Ask, with [`Holder::claim`].
+    /// Request the vote, with [`Holder::claim`].
     Ask,
-    /// It has no use for the vote any more: once nothing goes on with it here, the witness is told.
+    /// The vote is no longer useful. Release it at the witness once nothing on this node relies on it.
     LetGo,
 }
 
-/// What an answer says.
+/// The meaning of the witness's reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum News {
-    /// This node has the vote until then. With it, where it did not have it before: what the witness remembers.
+    /// This node holds the vote until the given time. If it did not hold the vote before, the witness's stored record is
+    /// included.
     Held(Mono, Option<Vec<u8>>),
-    /// Another one has it, or may have it.
+    /// Another node holds the vote, or may hold it.
     Taken(Option<NodeId>),
     /// This node was fenced.
     Refused(String),
-    /// It does not work, and why.
+    /// The request failed, for this reason.
     Failed(String),
 }
 
-/// See the module.
+/// The state machine with which a node requests and renews the vote.
 #[derive(Debug)]
 pub struct Holder {
-    /// While others are there that could take over.
+    /// The lease duration while other nodes are present that could take over.
     lease: Duration,
-    /// There may be others on its side, which go on for a while without it.
+    /// Whether the partition may have other members, which continue for a while without this node.
     several: bool,
     head_start: Duration,
     side: Side,
     until: Option<Mono>,
     due: Mono,
-    /// A node that is refused gives up its view, which is another side again: if it asked at once, it would never get to the next view.
+    /// The earliest retry after a refusal. A refused node abandons its view, which changes its partition again. If it retried
+    /// immediately, it would never reach the next view.
     refused_until: Mono,
-    /// The last question.
+    /// The outstanding request and its send time.
     asked: Option<(Mono, Claim)>,
 }
 
 impl Holder {
-    /// Of one of `nodes`. A silent node is dead after `deadtime`.
+    /// Creates the state machine for `me`, one of `nodes`. A silent node is declared dead after `deadtime`.
     pub fn new(me: NodeId, nodes: &[NodeId], deadtime: Duration) -> Holder {
         let before = u32::try_from(nodes.iter().filter(|n| **n < me).count()).unwrap_or(u32::MAX);
-        // As long as others need to notice that this node died, and once more. Two nodes need the vote only when one of them is gone, and
-        // then each time: it is over when the survivor asks.
+        // The lease is twice the time that others need to notice this node's death. Two nodes need the vote only when one is
+        // gone, but then always, so their lease must have expired by the time the survivor asks.
         let lease =
             if nodes.len() > 2 { (deadtime * 2).max(LEASE_MIN) } else { deadtime.max(LEASE_OF_TWO_MIN) };
         Holder {
             lease: lease.min(Duration::from_millis(LEASE_MS_MAX.into())),
-            // Of two nodes, the one that takes over is all that is left of the other one's side.
+            // With two nodes, the one that takes over is all that is left of the previous holder's partition.
             several: nodes.len() > 2,
             head_start: HEAD_START * before.min(TURNS_MAX),
             side: Side::default(),
@@ -84,23 +87,24 @@ impl Holder {
         }
     }
 
-    /// This node's side is another one.
+    /// Reports a change in this node's partition.
     pub fn side(&mut self, now: Mono, side: Side) {
         self.side = side;
         match self.until {
             None => self.due = self.refused_until.max(now + self.head_start),
-            // Somebody is there that could take over: it should not have to wait for the lease of a node that was alone.
+            // A node that could take over is now present, and should not have to wait out the long lease of a node that was
+            // alone.
             Some(until) if until > now + self.present_lease() => self.due = now,
             Some(_) => {}
         }
     }
 
-    /// Whether this node has the vote.
+    /// Whether this node holds the vote.
     pub fn holds(&self, now: Mono) -> bool {
         self.until.is_some_and(|until| until > now)
     }
 
-    /// What to do now.
+    /// Returns the next action.
     pub fn next(&self, now: Mono) -> Next {
         match self.side.enough {
             false if self.until.is_some() => Next::LetGo,
@@ -114,12 +118,13 @@ impl Holder {
         if self.side.members.len() < 2 { self.lease.max(ALONE) } else { self.lease }
     }
 
-    /// How long the answer may take.
+    /// Returns the timeout for the reply.
     pub fn patience(&self) -> Duration {
         (self.present_lease() / PART).max(RETRY)
     }
 
-    /// A lease that is longer than the next one will be: the node is to go by this one first, since the witness will.
+    /// Shortens the current lease if it would outlast the next one, and returns the new expiry. The node must adopt that expiry
+    /// first, because the witness will.
     pub fn shorten(&mut self, now: Mono) -> Option<Mono> {
         let next = now + self.present_lease();
         let longer = self.until.as_mut().filter(|until| **until > next)?;
@@ -127,7 +132,8 @@ impl Holder {
         Some(next)
     }
 
-    /// The question. To be asked at once, over a channel that is there already, and after [`Holder::shorten`].
+    /// Builds the vote request. Call this after [`Holder::shorten`], and send the request immediately over a channel that is
+    /// already open.
     pub fn claim(&mut self, now: Mono, by: Who) -> Claim {
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(LEASE_MS_MAX).min(LEASE_MS_MAX);
         let handover = if self.several { self.side.handover } else { Duration::ZERO };
@@ -137,13 +143,13 @@ impl Holder {
         claim
     }
 
-    /// The witness does not answer.
+    /// Reports that the witness did not reply.
     pub fn failed(&mut self, now: Mono) {
         self.asked = None;
         self.due = now + RETRY;
     }
 
-    /// The answer to the last question.
+    /// Processes the reply to the outstanding request.
     pub fn answered(&mut self, now: Mono, answer: Answer) -> News {
         let Some((asked, claim)) = self.asked.take() else {
             return News::Failed("an answer to no question".into());
@@ -151,17 +157,17 @@ impl Holder {
         let lease = Duration::from_millis(claim.lease_ms.into());
         match answer {
             Answer::Yours { memory } => {
-                // From before it asked: the witness counts from later on.
+                // Count from before the request, because the witness counts from a later time.
                 let until = asked + lease;
                 self.until = Some(until);
-                // Also where it lasts longer: the node may have given it up for a moment.
+                // Renew at this rate even for a longer lease, because the node may have dropped the vote for a moment.
                 self.due = asked + self.lease / PART;
                 News::Held(until, (!claim.holds).then_some(memory))
             }
             Answer::Taken { by, left_ms } => {
                 self.until = None;
                 let left = Duration::from_millis(left_ms.into());
-                // A member of this side that has it keeps it for all.
+                // A member of this partition that holds the vote keeps it for all members.
                 let ours = by.is_some_and(|by| self.side.members.contains_key(&by));
                 let pause = if ours { self.lease / 2 } else { left.min(self.lease / PART) + self.head_start };
                 self.due = now + pause.max(Duration::from_millis(1));
@@ -183,7 +189,7 @@ impl Holder {
         }
     }
 
-    /// Nothing goes on with the vote here.
+    /// Records that nothing on this node relies on the vote any more.
     pub fn let_go(&mut self) {
         self.until = None;
     }
@@ -207,7 +213,7 @@ mod tests {
         Side { members, enough, handover: Duration::ZERO }
     }
 
-    /// One of two nodes; the other one is dead after a second.
+    /// Creates one of two nodes, with a deadtime of one second.
     fn node(me: u32) -> Holder {
         Holder::new(NodeId(me), &[NodeId(1), NodeId(2)], Duration::from_secs(1))
     }
@@ -216,7 +222,8 @@ mod tests {
         Who { node: NodeId(node), incarnation: Incarnation(1), epoch: Epoch(1) }
     }
 
-    /// Asks where the node wants to; both ways take `way` milliseconds. Gives whether it has the vote then.
+    /// Sends a request if the node wants to, with a latency of `way` milliseconds in each direction. Returns whether it then
+    /// holds the vote.
     fn turn(holder: &mut Holder, lease: &mut Lease, me: u32, now: u64, way: u64) -> bool {
         if holder.next(at(now)) == Next::Ask {
             let claim = holder.claim(at(now), who(me));
@@ -292,7 +299,7 @@ mod tests {
         assert_eq!(one.next(at(1)), Next::Ask);
         one.shorten(at(1));
         assert!(turn(&mut one, &mut lease, 1, 1, 0));
-        // It dies at once.
+        // Node 1 dies immediately.
         two.side(at(600), side(&[2], true));
         let got = (600..).find(|&ms| turn(&mut two, &mut lease, 2, ms, 0)).unwrap();
         assert!(got <= 1100, "{got}");
@@ -326,15 +333,15 @@ mod tests {
         assert!(two.claim(at(2999), who(2)).holds && !two.claim(at(3000), who(2)).holds);
     }
 
-    /// What is on its way in the test below.
+    /// A message in flight in the test below.
     #[derive(Clone, Copy)]
     enum Way {
         Asked(Claim),
         Answered(Option<NodeId>),
     }
 
-    /// Whatever messages take, in whatever order connections that were given up are read, and whoever restarts: at most one
-    /// counts on the vote.
+    /// At most one node relies on the vote, regardless of message delays, the order in which abandoned connections are read, and
+    /// restarts.
     #[test]
     fn never_two_at_a_time() {
         use base::Entropy;
@@ -345,7 +352,7 @@ mod tests {
             let mut all = nodes.map(|n| Holder::new(n, &nodes, Duration::from_millis(400)));
             let mut lease = Lease::new(at(0), Kept::default());
             let mut ways: [Option<(u64, Way)>; 3] = [None; 3];
-            // Questions whose connections were given up.
+            // The requests whose connections were abandoned.
             let mut late: Vec<(u64, Claim)> = Vec::new();
             let mut last = None;
             for now in 1..20_000 {
@@ -365,7 +372,7 @@ mod tests {
                     });
                 }
                 for (_, claim) in late.extract_if(.., |(then, _)| *then <= now) {
-                    // Nobody hears the answer.
+                    // Nobody receives the reply.
                     let _ = lease.claim(at(now), &claim);
                 }
                 for (n, holder) in all.iter_mut().enumerate() {

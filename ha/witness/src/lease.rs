@@ -1,17 +1,18 @@
-//! Who has a cluster's vote: the witness's side. Sans-IO.
+//! The witness's side of the lease on a cluster's vote. This module is sans-IO.
 //!
-//! At most one node counts on the vote at any time:
+//! At most one node relies on the vote at any time:
 //!
-//! * The holder counts its lease from before it asked; the witness counts from when it heard that, and 2% longer, for clocks that
-//!   differ by 1%. So the holder stops first. One that wants a shorter lease goes by that before it asks for it.
-//! * Words of the holder are numbered: one that was on another connection and comes after a newer one changes nothing.
-//! * Members of the holder's view go on by its vote until they notice that it is gone. The witness waits for that, too
-//!   (`handover_ms`), before another node begins.
-//! * A witness that just started does not know who has the vote. It waits as long as anybody could still count on it; the
-//!   longest time that it ever gave is on its disk before it gives it. Only who has the vote at this moment gets it at once: it
-//!   says so after the handshake with this very witness, when the earlier one could not give it to others any more.
-//! * A holder that begins anew, in another life or after it let go, has no lease to wait for: only its former side may go on
-//!   for the handover.
+//! * The holder counts its lease from before its request. The witness counts from when it received the request, and adds 2% for
+//!   clocks that drift by 1%, so the holder stops first. A holder that wants a shorter lease adopts it before requesting it.
+//! * The holder's requests are numbered. A request from another connection that arrives after a newer one has no effect.
+//! * The members of the holder's view rely on its vote until they notice that it is gone. The witness also waits for that
+//!   (`handover_ms`) before it grants the vote to another node.
+//! * A witness that has just started does not know who holds the vote. It waits for as long as any node could still rely on it,
+//!   and therefore persists the longest duration that it has ever granted before granting it. Only the current holder gets the
+//!   vote immediately. The holder makes that claim after its handshake with this witness instance, when the previous instance can
+//!   no longer grant the vote to others.
+//! * A holder that starts afresh, in a new incarnation or after a release, need not wait for its own lease. It waits only for the
+//!   handover, during which its former partition may continue.
 
 use std::time::Duration;
 
@@ -20,64 +21,64 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Claim, Who};
 
-/// What has to outlive a restart of the witness.
+/// The state that must survive a restart of the witness.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
-    /// The longest time that a node was told to have the vote for, handover included, milliseconds.
+    /// The longest duration ever granted to a node, including the handover, in milliseconds.
     pub longest_ms: u64,
-    /// What the last holder wanted to be kept.
+    /// The record that the last holder stored.
     pub memory: Vec<u8>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Taken {
     by: Who,
-    /// Of its last word.
+    /// The sequence number of the holder's last request.
     number: u64,
-    /// Nobody counts on it from then on.
+    /// The time from which no node relies on the vote.
     until: Mono,
-    /// Of that, the time after the holder itself has stopped.
+    /// The part of that period that follows the end of the holder's own lease.
     handover: Duration,
 }
 
-/// The vote of one cluster.
+/// The lease on one cluster's vote.
 #[derive(Debug)]
 pub struct Lease {
     kept: Kept,
-    /// [`Kept::longest_ms`] as it is on the disk.
+    /// The value of [`Kept::longest_ms`] that is on disk.
     stored_ms: u64,
     taken: Option<Taken>,
-    /// Until then an earlier witness may have promised the vote to somebody.
+    /// The time until which a previous witness instance may have granted the vote.
     unknown_until: Mono,
 }
 
-/// Why a node does not get the vote now.
+/// Why a node cannot get the vote now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Busy {
-    /// Who has it, where that is known.
+    /// The holder, if it is known.
     pub by: Option<NodeId>,
-    /// For how long at most.
+    /// The longest time for which the vote remains taken.
     pub left: Duration,
 }
 
-/// When `time` is over by every clock, where they differ by 1%.
+/// Returns the time at which `time` has elapsed on every clock, given a drift of 1%.
 fn after(now: Mono, time: Duration) -> Mono {
     now + time + time / 50
 }
 
 impl Lease {
-    /// A witness that just started, with what was on its disk.
+    /// Creates the lease for a witness that has just started, from its persisted state.
     pub fn new(now: Mono, kept: Kept) -> Lease {
         let unknown_until = after(now, Duration::from_millis(kept.longest_ms));
         Lease { stored_ms: kept.longest_ms, kept, taken: None, unknown_until }
     }
 
-    /// What belongs on the disk.
+    /// Returns the state to persist.
     pub fn kept(&self) -> &Kept {
         &self.kept
     }
 
-    /// That is on the disk.
+    /// Records that `kept` is on disk.
     pub fn stored(&mut self, kept: &Kept) {
         self.stored_ms = self.stored_ms.max(kept.longest_ms);
     }
@@ -104,7 +105,8 @@ impl Lease {
         }
     }
 
-    /// A node asks for the vote, or to keep it, and has it. True: it may hear of that once [`Lease::kept`] is on the disk.
+    /// Grants or renews the vote for a node, unless it is taken. `Ok(true)` means that the reply must wait until [`Lease::kept`]
+    /// is on disk.
     pub fn claim(&mut self, now: Mono, claim: &Claim) -> Result<bool, Busy> {
         if let Some(busy) = self.busy(now, claim) {
             return Err(busy);
@@ -117,7 +119,8 @@ impl Lease {
         Ok(time_ms > self.stored_ms)
     }
 
-    /// The holder gives it back, and nothing goes on by it there. Others of its side still may, for the handover.
+    /// Releases the vote, which the holder no longer relies on. The other members of its partition may still do so until the
+    /// handover ends.
     pub fn let_go(&mut self, now: Mono, by: Who, number: u64) {
         if self.is_news(by, number)
             && let Some(taken) = &mut self.taken
@@ -126,7 +129,7 @@ impl Lease {
         }
     }
 
-    /// Whether this comes from the life that has the vote, after all that it said before.
+    /// Whether a request comes from the holder's incarnation and is newer than all its earlier requests.
     fn is_news(&mut self, by: Who, number: u64) -> bool {
         let holder = |t: &&mut Taken| (t.by.node, t.by.incarnation) == (by.node, by.incarnation);
         let taken = self.taken.as_mut().filter(holder);
@@ -135,7 +138,7 @@ impl Lease {
         true
     }
 
-    /// The holder wants this to be kept. False where it has the vote no longer.
+    /// Stores the holder's record. Returns false if the sender no longer holds the vote.
     pub fn remember(&mut self, now: Mono, by: Who, number: u64, memory: Vec<u8>) -> bool {
         let holds = self.is_news(by, number) && self.taken.is_some_and(|t| t.until > now);
         if holds {
@@ -144,7 +147,7 @@ impl Lease {
         holds
     }
 
-    /// Who has the vote now.
+    /// Returns the current holder.
     pub fn holder(&self, now: Mono) -> Option<NodeId> {
         self.taken.filter(|t| t.until > now).map(|t| t.by.node)
     }
@@ -171,7 +174,7 @@ mod tests {
         Who { node: NodeId(node), incarnation: Incarnation(incarnation), epoch: Epoch(7) }
     }
 
-    /// Each with a number of its own.
+    /// Builds a request with a fresh sequence number.
     fn claim(node: u32) -> Claim {
         Claim { by: who(node, 1), number: next(), lease_ms: LEASE, handover_ms: 0, holds: false }
     }
@@ -188,7 +191,7 @@ mod tests {
         Lease::new(at(0), Kept::default())
     }
 
-    /// With all of its times on the disk.
+    /// Creates a lease whose longest duration is already on disk.
     fn settled() -> Lease {
         Lease { stored_ms: 60_000, ..new() }
     }

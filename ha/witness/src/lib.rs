@@ -1,40 +1,41 @@
-//! What a machine outside of a cluster does for it, over one authenticated channel: it closes its storage to a node that was lost,
-//! and it is the witness that decides which one of two nodes goes on. Sans-IO; ha/engine has the sockets, the threads and the
-//! files of both ends.
+//! The services that a host outside a cluster provides to it over one authenticated channel: it fences a lost node from its
+//! storage, and it acts as the witness that decides which of two nodes continues. This crate is sans-IO. ha/engine has the
+//! sockets, threads and files for both ends.
 //!
-//! | part | what it is |
+//! | module | purpose |
 //! |---|---|
-//! | [`channel`] | frames, and the handshake by the cluster's key |
-//! | `messages` | requests and answers |
-//! | [`lease`] | who has the vote: the witness's side |
-//! | [`holder`] | who has the vote: a node's side |
-//! | [`fenced`] | which lives get nothing any more |
+//! | [`channel`] | framing, and the handshake with the cluster key |
+//! | `messages` | requests and replies |
+//! | [`lease`] | the witness's side of the vote |
+//! | [`holder`] | a node's side of the vote |
+//! | [`fenced`] | the incarnations that are refused |
 //!
-//! # The vote of two nodes
+//! # The vote in a two-node cluster
 //!
-//! The witness has one vote less than there are nodes; with two, each of three votes counts one. Its vote belongs to one node at a time, by
-//! a lease that this one renews four times while it lasts. The view that this node takes part in has the vote. Each node asks whose
-//! view could go on with it; the one that has it keeps it, and of others the lower one asks a moment earlier.
+//! The witness has one vote fewer than there are nodes, so with two nodes there are three equal votes. It leases its vote to one
+//! node at a time, which renews it four times per lease period. The vote counts for the view that the holder takes part in. Every
+//! node whose view would be quorate with the vote requests it. The current holder keeps it, and among the others the lower node
+//! asks a moment earlier.
 //!
-//! * *The nodes lose each other, and both reach the witness.* The holder goes on renewing, so that the other one does not get the vote
-//!   and is not quorate. The holder's view is, and fences the other one. Where nobody had the vote, the first to ask has it.
-//! * *The holder dies, or loses everybody.* It cannot renew. By its own clock, which counts from before it asked, its lease is
-//!   over before the witness gives the vote to the other node. That one is quorate from then on, and fences the dead one.
-//! * *The holder is paused.* When it wakes, the node looks at the end of the lease before anything else (`Node::set_device`): what it did
-//!   before is not continued by the vote. Writes that were on their way are refused by the storage, which was closed to it. A
-//!   virtual machine whose clock stood still while it was paused does not see that time; there it is the storage alone that
-//!   keeps the data whole, as with every lease.
-//! * *The witness restarts.* It does not know who has the vote, and gives it to nobody for as long as somebody may have it; only who
-//!   has it at this moment may renew it at once (`lease`). Two nodes that see each other have two of three votes, and do not
-//!   notice. A node that is alone has a longer lease, so that it outlives the restart.
-//! * *The witness cannot be reached.* Two nodes that see each other go on. A node that is alone stops when its lease is over:
-//!   it cannot know whether the other one is dead or has the vote. Which is why the witness is no node, and better no machine
-//!   that dies with one.
-//! * *Three nodes or more.* The members of the holder's view go on by its vote until they notice that it is gone. The witness waits
-//!   for that time after the lease (`handover_ms`).
-//! * *A node that was fenced* and does not know it gets no vote from the storage that refuses it, but the reason, and gives up what
-//!   it had. What the holders agreed on last, such as whose votes count, is kept by the witness (`Remember`), and each new
-//!   holder starts from that.
+//! * *The nodes lose contact, and both reach the witness.* The holder keeps renewing, so its peer does not get the vote and is
+//!   inquorate. The holder's view is quorate, and fences the peer. If neither node held the vote, the first to ask gets it.
+//! * *The holder dies or is isolated.* It cannot renew. Because it counts from before its request, its lease expires on its own
+//!   clock before the witness grants the vote to its peer. The peer is then quorate, and fences the dead node.
+//! * *The holder is paused.* When it resumes, it checks the lease's expiry before anything else (`Node::set_device`), so it does
+//!   not continue on the strength of the vote. The storage has fenced it, and refuses any writes that were in flight. A virtual
+//!   machine whose clock stopped during the pause does not notice the elapsed time. As with every lease, only the storage then
+//!   protects the data.
+//! * *The witness restarts.* It does not know who holds the vote, and grants it to no node for as long as any might. Only the
+//!   current holder may renew immediately (`lease`). Two nodes that see each other have two of three votes, and are unaffected. A
+//!   node that is alone has a longer lease, so that it survives the restart.
+//! * *The witness is unreachable.* Two nodes that see each other continue. A node that is alone stops when its lease expires,
+//!   because it cannot know whether its peer is dead or holds the vote. The witness must therefore not be a node, and should not
+//!   be a host that fails together with one.
+//! * *There are three or more nodes.* The members of the holder's view rely on its vote until they notice that it is gone. The
+//!   witness waits for that time after the lease has expired (`handover_ms`).
+//! * *A node was fenced* and does not know it. The storage that refuses it replies with the reason instead of the vote, and the
+//!   node discards its state. The witness persists what the holders last agreed on, such as whose votes count (`Remember`), and
+//!   each new holder starts from that.
 
 pub mod channel;
 pub mod fenced;

@@ -1,28 +1,28 @@
-//! Requests and answers. A channel belongs to one cluster: its lives are named without it.
+//! Requests and replies. A channel belongs to one cluster, so incarnations are sent without the cluster's name.
 
 use base::{Epoch, Incarnation, Life, NodeId};
 use ha_fence::Verb;
 use serde::{Deserialize, Serialize};
 
-/// Names of foreign initiators in one request.
+/// The maximum number of third-party initiator names in one request.
 pub const INITIATORS_MAX: usize = 16;
-/// Bytes of an iSCSI name (RFC 7143 4.2.7.1).
+/// The maximum length of an iSCSI name (RFC 7143 4.2.7.1).
 pub const INITIATOR_BYTES_MAX: usize = 223;
-/// Bytes of what a witness remembers for a cluster.
+/// The maximum size of the record that a witness stores for a cluster.
 pub const MEMORY_BYTES_MAX: usize = 2048;
-/// No lease and no handover is longer, milliseconds.
+/// The maximum duration of a lease or a handover, in milliseconds.
 pub const LEASE_MS_MAX: u32 = 120_000;
-/// Bytes of a text in an answer.
+/// The maximum length of the text in a reply.
 const TEXT_BYTES_MAX: usize = 1000;
 
-/// A life of a node of the channel's cluster.
+/// An incarnation of a node in the channel's cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Who {
-    /// Which node.
+    /// The node's ID.
     pub node: NodeId,
-    /// Which start of it.
+    /// The incarnation number, which identifies one start of the node.
     pub incarnation: Incarnation,
-    /// When it came into the cluster.
+    /// The epoch at which the node joined the cluster.
     pub epoch: Epoch,
 }
 
@@ -33,89 +33,89 @@ impl From<&Life> for Who {
 }
 
 impl Who {
-    /// In full.
+    /// Adds the cluster's name to form a full incarnation.
     pub fn life(self, cluster: &str) -> Life {
         let Who { node, incarnation, epoch } = self;
         Life { cluster: cluster.to_owned(), node, incarnation, epoch }
     }
 }
 
-/// A node asks for the vote, or to keep it.
+/// A node's request to acquire or renew the vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
-    /// Who.
+    /// The requesting node.
     pub by: Who,
-    /// Grows with each word of a life about the vote, over all of its connections.
+    /// A sequence number that increases with each of the incarnation's requests about the vote, across all its connections.
     pub number: u64,
-    /// How long it counts on the vote, from before it asked, milliseconds.
+    /// How long the node relies on the vote, in milliseconds from before the request.
     pub lease_ms: u32,
-    /// How long others of its side may go on after that, milliseconds.
+    /// How long the other members of its partition may continue after that, in milliseconds.
     pub handover_ms: u32,
-    /// It has the vote at this moment, by its own clock.
+    /// Whether the node holds the vote at this moment, by its own clock.
     pub holds: bool,
 }
 
-/// What is asked.
+/// A request to the witness or storage server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// The storage is to refuse a node, or to let it in again, or to say whether it could.
+    /// Make the storage fence a node, unfence it, or report whether it could fence.
     Fence {
-        /// Who asks.
+        /// The requesting node.
         by: Who,
-        /// What.
+        /// The action to perform.
         verb: Verb,
-        /// The latest life that is meant.
+        /// The latest incarnation that the action applies to.
         last: Who,
-        /// Its initiators that do not say whose they are.
+        /// The node's initiators that do not identify their node when they log in.
         initiators: Vec<String>,
-        /// A longer time is a failure, milliseconds.
+        /// The timeout in milliseconds, after which the request has failed.
         limit_ms: u32,
     },
-    /// [`Claim`]
+    /// Acquire or renew the vote. See [`Claim`].
     Vote(Claim),
-    /// The vote is given back.
+    /// Release the vote.
     LetGo {
-        /// Who.
+        /// The holder.
         by: Who,
-        /// As in [`Claim`].
+        /// The sequence number, as in [`Claim`].
         number: u64,
     },
-    /// The holder has this kept for the next one.
+    /// Store a record for the next holder.
     Remember {
-        /// Who.
+        /// The holder.
         by: Who,
-        /// As in [`Claim`].
+        /// The sequence number, as in [`Claim`].
         number: u64,
-        /// What; the newest counts.
+        /// The record, which replaces any earlier one.
         memory: Vec<u8>,
     },
 }
 
-/// What follows.
+/// The reply to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// It is done.
+    /// The request succeeded.
     Done,
-    /// It is not, and why.
+    /// The request failed, for this reason.
     Failed(String),
-    /// The storage refuses who asks: it was fenced itself.
+    /// The storage refuses the requesting node, because that node has been fenced itself.
     Refused(String),
-    /// Who asks has the vote for the time that it said.
+    /// The requesting node holds the vote for the duration that it asked for.
     Yours {
-        /// What the holders before had kept.
+        /// The record that previous holders have stored.
         memory: Vec<u8>,
     },
-    /// Another one has the vote, or may have it.
+    /// Another node holds the vote, or may hold it.
     Taken {
-        /// Who; none where that is not known.
+        /// The holder, if it is known.
         by: Option<NodeId>,
-        /// For how long at most, milliseconds.
+        /// The longest time for which the vote remains taken, in milliseconds.
         left_ms: u32,
     },
 }
 
 fn encode(message: &impl Serialize) -> Vec<u8> {
-    // Serializing owned data into a vector has nothing that could fail.
+    // Serializing owned data into a vector cannot fail.
     postcard::to_stdvec(message).unwrap_or_default()
 }
 
@@ -127,12 +127,12 @@ fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
 }
 
 impl Request {
-    /// Its bytes.
+    /// Encodes the request.
     pub fn encode(&self) -> Vec<u8> {
         encode(self)
     }
 
-    /// None for everything that is no request in order.
+    /// Decodes a request. Returns `None` if it is malformed or out of range.
     pub fn decode(bytes: &[u8]) -> Option<Request> {
         decode(bytes).filter(|request| match request {
             Request::Fence { initiators, .. } => {
@@ -149,7 +149,7 @@ impl Request {
 }
 
 impl Answer {
-    /// Its bytes; a long text is cut.
+    /// Encodes the reply, truncating a long text.
     pub fn encode(&self) -> Vec<u8> {
         let cut = |text: &str| {
             let fits = text.char_indices().take_while(|(at, c)| at + c.len_utf8() <= TEXT_BYTES_MAX);
@@ -162,7 +162,7 @@ impl Answer {
         }
     }
 
-    /// None for everything that is no answer.
+    /// Decodes a reply. Returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Answer> {
         decode(bytes)
     }
