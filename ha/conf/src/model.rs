@@ -132,7 +132,7 @@ impl Timers {
 pub struct FenceDaemon {
     /// Seconds between a node's failure and its fencing.
     pub post_fail_delay: u32,
-    /// Seconds that nodes have to join at the start before they are fenced; [`FenceDaemon::FOREVER`] for `-1`.
+    /// Seconds that nodes have to join at cluster startup before they are fenced. `-1` is stored as [`FenceDaemon::FOREVER`].
     pub post_join_delay: u32,
     /// Seconds between a failed attempt and the next, during which an operator can acknowledge the fence manually.
     pub override_time: u32,

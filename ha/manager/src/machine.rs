@@ -24,7 +24,7 @@ use crate::view::{Moment, Outlook, Sign, Signs};
 use crate::wire::{self, Change, Key, Message};
 use crate::worker::{Around, Order, Worker};
 
-/// How long a daemon that has found services running waits for its cluster before `no-quorum-policy` counts.
+/// How long a daemon that has found services running waits for its cluster before `no-quorum-policy` applies.
 const START_GRACE: Duration = Duration::from_secs(60);
 /// The timeout after which a leaving node that sees no progress stops its services on its own.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(20);

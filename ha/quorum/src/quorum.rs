@@ -75,7 +75,7 @@ impl Quorum {
     pub fn judge(&self, case: &Case<'_>, device: bool) -> Ruling {
         let mut known = self.merge(case.known.iter().filter_map(|(_, bytes)| decode(bytes)));
         let somebody = known.settled.generation > 0 || !known.attempts.is_empty();
-        // Use only each node's report about itself, because another node may have missed the view in which it was counted in.
+        // Use only each node's report about itself, because another node may have missed the view that readmitted it.
         let forgot = |(id, bytes): &(NodeId, Vec<u8>)| {
             let own = decode(bytes).unwrap_or_default();
             (own == Known::default() || own.forgot.contains(id)).then_some(*id)

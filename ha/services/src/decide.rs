@@ -38,8 +38,8 @@ pub(crate) fn decide(facts: &Facts, watch: Option<usize>) -> Decision {
         }
         rounds.push(round(facts, &marked(facts, last.clone()), watch));
     };
-    // The stable placement may be unreachable: a resource that an intermediate round started after another, which has since
-    // stopped, cannot start now.
+    // The stable placement may be unreachable, because it can rely on a resource that an intermediate round started after a
+    // dependency that has since stopped.
     let is_reachable = lasting == 0 || settle(facts, &now, &mut rounds[lasting].0, &mut Bars::none(facts.rm));
     let chosen = if is_reachable { lasting } else { 0 };
     let (next, trace) = rounds.swap_remove(chosen);

@@ -233,8 +233,8 @@ impl Graph<'_> {
         }
     }
 
-    /// Orders the steps so that mandatory colocations hold throughout: neither resource starts until the other has stopped
-    /// wherever it would violate the constraint.
+    /// Orders the steps so that mandatory colocations hold throughout. Resources that belong together are never apart, and those
+    /// that must be apart never meet, because neither starts until the other's old instance has stopped.
     fn colocations(&mut self) {
         for c in self.rm.colocations.iter().filter(|c| c.score.is_infinite()) {
             let is_everywhere =

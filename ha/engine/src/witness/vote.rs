@@ -141,7 +141,7 @@ struct Asker {
 impl Asker {
     fn run(mut self, end: &SyncSender<()>) {
         hurry();
-        // If this thread stalls, the vote expires and the node goes on without it.
+        // If this thread stalls, the vote expires and the node continues without it.
         let probe =
             thread_probe("the thread that renews the witness's vote", health::Scope::Report, STALL_TIMEOUT);
         while self.listen() {

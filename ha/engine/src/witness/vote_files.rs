@@ -22,7 +22,7 @@ fn path(dir: &Path, cluster: &str) -> PathBuf {
 /// Whether the file with this cluster's name is only a companion of another cluster's file.
 fn is_companion(dir: &Path, cluster: &str) -> bool {
     let Some((owner, "spare" | "spare2" | "new")) = cluster.rsplit_once('.') else { return false };
-    // A cluster that was stored there has spares of its own.
+    // A cluster whose state was stored there has its own spare files.
     dir.join(owner).is_file() && !dir.join(format!("{cluster}.spare")).exists()
 }
 
