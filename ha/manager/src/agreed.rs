@@ -28,7 +28,7 @@ pub(crate) struct Agreed {
     pub members: Vec<Member>,
     /// Non-members on which resources may still be running.
     pub absent: BTreeMap<NodeId, Absence>,
-    /// Nodes that left with nothing running, so that nobody waits for their report.
+    /// Nodes that left with nothing running, so the cluster does not wait for their report.
     pub excused: BTreeSet<NodeId>,
     /// Nodes that left voluntarily. The [`Agreed::harmless`] call that follows proves nothing about their services.
     parted: BTreeSet<NodeId>,

@@ -2,7 +2,7 @@
 //!
 //! A device that fails to write back its cache may discard the data, so that the next flush has nothing to write and succeeds
 //! (Linux reports a writeback error only once). The lost data could belong to any nexus. So for every nexus, each flush that
-//! began before the nexus was told of the failure fails, and nobody gets GOOD for lost data. All such flushes fail because
+//! began before the nexus was told of the failure fails, and no initiator gets GOOD for lost data. All such flushes fail because
 //! concurrent ones may come from different programs.
 //!
 //! A nexus that has disconnected is told when its initiator port returns. It is also told the last failure again, unless it is

@@ -1,7 +1,7 @@
 //! The state that all open files of one disk share. Two LUNs on one file are the same disk, so a data loss affects both.
 //!
 //! A disk is remembered while it is open, and afterwards for as long as it has lost data, because reopening it neither restores
-//! the data nor reports the loss. Unflushed writes are flushed on the final close ([`Disk::put_away`]), because nobody would see
+//! the data nor reports the loss. Unflushed writes are flushed on the final close ([`Disk::put_away`]), because no caller would see
 //! a later writeback error. Process exit skips that flush, and discards all of this state.
 
 use std::collections::HashMap;

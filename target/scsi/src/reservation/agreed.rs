@@ -107,7 +107,7 @@ pub struct Proposal {
     pub cause: Cause,
     /// The resulting persistent reservations.
     pub registry: Registry,
-    /// Whether `by` holds a RESERVE(6) or RESERVE(10) reservation afterwards. If not, nobody does.
+    /// Whether `by` holds a RESERVE(6) or RESERVE(10) reservation afterwards. If not, the LUN has none.
     pub reserves: bool,
 }
 
