@@ -3,10 +3,10 @@
 //!
 //! ```text
 //!   BACKUP                                       RESTORE
-//!   ◀─ Prepared, a line                          ◀─ GO: the volume is there to be written
-//!   ─▶ GO: what is mounted is frozen             ─▶ the image
-//!   ◀─ GO: the snapshot is taken                 ─▶ GO: its checksum was right
-//!   ◀─ the image; its last piece only if all of it is right
+//!   ◀─ Prepared, as one line                     ◀─ GO: the volume is ready for writing
+//!   ─▶ GO: any mounted file system is frozen     ─▶ the image
+//!   ◀─ GO: the snapshot has been taken           ─▶ GO: the image's checksum matched
+//!   ◀─ the image; its last piece is sent only if the whole image is valid
 //! ```
 //! Either side signals a failure by closing the socket.
 

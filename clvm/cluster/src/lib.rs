@@ -2,10 +2,10 @@
 //! of them.
 //!
 //! ```text
-//!   who changes a group           all nodes, itself included
-//!   ask(Suspend) ───────────────▶ requests for the volumes whose tables change wait ─▶ done
-//!   writes the group's next text
-//!   ask(Reload) ────────────────▶ the tables are those of the disks, requests go on ─▶ done
+//!   node that changes a VG        all nodes, including the requester
+//!   ask(Suspend) ───────────────▶ suspend I/O to the volumes whose tables change ─▶ done
+//!   writes the VG's new metadata
+//!   ask(Reload) ────────────────▶ load the tables from disk, resume I/O ──────────▶ done
 //! ```
 //!
 //! All messages go through a cluster process group ([`ha_node::group`]), so all nodes receive them in the same order. Invariants:

@@ -1,10 +1,10 @@
 //! The lvm2 commands (`pvs`, `vgcreate`, `lvcreate` and the others), with lvm2's options, output and exit codes.
 //!
 //! ```text
-//!   arguments ─▶ options ─▶ Session ─▶ World: devices, groups, what is active
-//!                                        │  clvm/volume plans the next group
+//!   arguments ─▶ options ─▶ Session ─▶ World: devices, VGs, active volumes
+//!                                        │  clvm/volume plans the changed VG
 //!                                        ▼
-//!                                 change: the node daemon, or the devices themselves
+//!                                 change: through the node daemon, or directly on the devices
 //! ```
 //!
 //! | module | purpose |

@@ -1,12 +1,12 @@
 //! The node daemon's volume engine. It creates devices for active logical volumes, and changes their VGs while they are in use.
 //!
 //! ```text
-//!   ACTIVATE, COMMIT ─▶ Volumes ─▶ Group: the text that counts, PVs that are open, LVs in use
-//!                          │           │ specs: what each LV is made of
-//!                          │           ▼
-//!                          │        Next: tables, images, stores ─▶ suspend, write the text, exchange, resume
+//!   ACTIVATE, COMMIT ─▶ Volumes ─▶ Group: current metadata, open PVs, LVs in use
+//!                          │         │ specs: what each LV consists of
+//!                          │         ▼
+//!                          │        Next: tables, images, stores ─▶ suspend, write the metadata, swap, resume
 //!                          ▼
-//!                       Keepers: one thread that copies    Clerk: ends moves, brings what comes late
+//!                       Keepers: one resync thread    Clerk: completes moves, handles PVs that appear late
 //! ```
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

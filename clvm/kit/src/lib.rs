@@ -2,7 +2,7 @@
 //! only.
 //!
 //! ```text
-//!   Machine::run(disks, "lvcreate ...") ─▶ disks afterwards, and every write and flush ─▶ power_cuts ─▶ disks that somebody finds
+//!   Machine::run(disks, "lvcreate ...") ─▶ resulting disks, and every write and flush ─▶ power_cuts ─▶ possible disk states
 //! ```
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

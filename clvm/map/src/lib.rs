@@ -2,8 +2,8 @@
 //! write.
 //!
 //! ```text
-//!   user ─▶ Volume: gate ─▶ Table ─▶ linear, striped ─▶ devices that the caller gives: PVs, other volumes
-//!            ▲ suspend, exchange, resume    └────────▶ Copies ─▶ images with the same data: a raid1, or extents that move
+//!   user ─▶ Volume: gate ─▶ Table ─▶ linear, striped ─▶ devices that the caller supplies: PVs, other volumes
+//!            ▲ suspend, swap, resume    └────────▶ Copies ─▶ mirror images: a raid1, or extents being moved
 //! ```
 //!
 //! | type | purpose |

@@ -1,8 +1,8 @@
 //! A metadata area: a one-sector header, followed by a ring buffer of metadata texts.
 //!
 //! ```text
-//!   0          512                                                     size
-//!   | header | ... | the committed text | the next one ...  (goes on at 512)
+//!   0          512                                                    size
+//!   | header | ... | committed text | next text ...  (wraps around to 512)
 //! ```
 //!
 //! The header points to the committed text and, during a commit, to the precommitted text. It is one sector, so it is written

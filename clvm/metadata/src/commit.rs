@@ -1,7 +1,7 @@
 //! Writes new metadata to all metadata areas of a VG, safely against a power failure at any point.
 //!
 //! ```text
-//!   texts, beside those that count ─▶ flush ─▶ headers that name both ─▶ flush ─▶ headers that name the new one ─▶ flush
+//!   new texts, after the committed ones ─▶ flush ─▶ headers point to both ─▶ flush ─▶ headers point to the new text ─▶ flush
 //! ```
 //!
 //! A header is one sector. Until its last write, it points to the old text, which is never overwritten. Each area therefore holds

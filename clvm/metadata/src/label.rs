@@ -1,7 +1,7 @@
 //! The PV label: one sector that identifies the PV and locates its areas.
 //!
 //! ```text
-//!   0  LABELONE, sector, checksum of all after it, place of the PV header, "LVM2 001"
+//!   0  LABELONE, sector, checksum of the rest, offset of the PV header, "LVM2 001"
 //!  32  UUID, size of the device, data areas, 0, metadata areas, 0
 //!      version and flags of the extension, bootloader areas, 0
 //! ```

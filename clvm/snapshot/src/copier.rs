@@ -1,8 +1,8 @@
 //! One thread's copy-on-write operations into one store, and the order of their I/O.
 //!
 //! ```text
-//!   read the origin ─▶ write the store, and areas that nobody reads yet ─▶ flush ─▶ the area that makes it true, forced ─▶ settled
-//!                └───────────── something fails, or there is no room ─▶ valid = 0, forced ──────────────────────────────────▲
+//!   read the origin ─▶ write the store, and areas not yet reachable ─▶ flush ─▶ write the committing area (FUA) ─▶ settled
+//!                └───────────── an error, or the store is full ─▶ write valid = 0 (FUA) ──────────────────────────────▲
 //! ```
 
 use std::cell::RefCell;

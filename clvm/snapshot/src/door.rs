@@ -1,8 +1,8 @@
 //! The I/O gate that holds back writes until the data that they overwrite has been copied.
 //!
 //! ```text
-//!   change ─▶ its chunks are in all stores? ── yes ──▶ below
-//!                   └── no ─▶ waits ─▶ a copier for each store ─┘
+//!   write ─▶ are its chunks in all stores? ── yes ──▶ underlying volume
+//!                   └── no ─▶ wait ─▶ one copier per store ──┘
 //! ```
 
 use std::cell::RefCell;

@@ -2,10 +2,10 @@
 //! earlier contents.
 //!
 //! ```text
-//!   users ─▶ Origin ─ a write ─▶ its chunks are in the store of each snapshot, and on the medium ─▶ the volume below
-//!                └─── a read ─────────────────────────────────────────────────────────────────────▶ the volume below
-//!   users ─▶ Snapshot ─▶ what has an exception: in the store; all else: the volume below
-//!   users ─▶ Merging ──▶ the same, while a Merger brings exceptions back to the volume below
+//!   users ─▶ Origin ─ write ─▶ its chunks are in every snapshot's store, on stable storage ─▶ underlying volume
+//!                └─── read ─────────────────────────────────────────────────────────────────▶ underlying volume
+//!   users ─▶ Snapshot ─▶ chunks with an exception: the store; all others: the underlying volume
+//!   users ─▶ Merging ──▶ the same, while a Merger copies exceptions back to the underlying volume
 //! ```
 //!
 //! # How an engine uses this

@@ -2,7 +2,7 @@
 //! that the other started.
 //!
 //! ```text
-//!   hold changes of these chunks ─▶ store to origin ─▶ flush ─▶ the area without them, forced ─▶ forget them ─▶ let changes on
+//!   block writes to the chunks ─▶ copy to origin ─▶ flush ─▶ write the area without them (FUA) ─▶ drop them ─▶ resume writes
 //! ```
 //!
 //! After a crash, the remaining exceptions are copied again. That is safe because nothing has written to their chunks on the

@@ -1,9 +1,9 @@
 //! One thread's channel to a thin volume.
 //!
 //! ```text
-//!   request ─▶ its blocks are mapped, and lie together? ── yes ─────────────────────────────────▶ data device
-//!                    └── no ─▶ parts, one for each block ─▶ mapped ─────────────────────────────▶ data device
-//!                                        └── not, or shared ─▶ a free block is filled ─▶ mapped ─▶ done
+//!   request ─▶ are its blocks mapped and contiguous? ── yes ─────────────────────────────────────▶ data device
+//!                    └── no ─▶ split into one part per block ─▶ mapped ──────────────────────────▶ data device
+//!                                         └── unmapped or shared ─▶ fill a free block ─▶ map it ─▶ done
 //! ```
 //!
 //! The metadata is accessed in steps that never block. A step that cannot run yet is queued as a [`Job`]. It is retried once

@@ -1,7 +1,7 @@
 //! The asynchronous commit on a channel's thread.
 //!
 //! ```text
-//!   flush the data ─▶ new blocks of the metadata ─▶ flush ─▶ the first block, forced ─▶ requests to freed blocks have ended ─▶ discard these
+//!   flush data ─▶ write new metadata blocks ─▶ flush ─▶ write the first block (FUA) ─▶ drain I/O to freed blocks ─▶ discard them
 //! ```
 
 use std::cell::RefCell;

@@ -1,9 +1,9 @@
 //! Thin pools in the kernel's format: blocks are allocated on first write, and snapshots share them.
 //!
 //! ```text
-//!   users ─▶ Thin ─ mapped, and its own ─────────────────────────────────────▶ data device
-//!              └── a free block gets the content, then the volume gets the block ─▶ data device
-//!   a flush ─▶ data on the medium ─▶ new blocks of the metadata ─▶ the first block, which makes them true
+//!   users ─▶ Thin ─ mapped and not shared ─────────────────────────────────────────────▶ data device
+//!              └── write the data to a free block, then map the block into the volume ─▶ data device
+//!   flush ─▶ data on stable storage ─▶ write new metadata blocks ─▶ write the first block, which commits them
 //! ```
 //!
 //! # How an engine uses this

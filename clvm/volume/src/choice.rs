@@ -1,9 +1,9 @@
 //! The extents that a command may allocate, as its arguments specify.
 //!
 //! ```text
-//!   /dev/sdb           all of a PV
-//!   /dev/sdb:0-99:200- extents 0 to 99, and those from 200 on
-//!   /dev/sdb:5+10      ten from 5 on
+//!   /dev/sdb           the whole PV
+//!   /dev/sdb:0-99:200- extents 0 to 99, and 200 to the end
+//!   /dev/sdb:5+10      ten extents, starting at 5
 //!   @fast              all PVs with that tag
 //! ```
 

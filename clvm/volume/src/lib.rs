@@ -2,8 +2,8 @@
 //! message.
 //!
 //! ```text
-//!   &VolumeGroup, wish, Occasion ─▶ next VolumeGroup (seqno + 1)   ─▶ clvm_metadata::commit
-//!                                └▶ Refusal
+//!   &VolumeGroup, request, Occasion ─▶ next VolumeGroup (seqno + 1)   ─▶ clvm_metadata::commit
+//!                                   └▶ Refusal
 //! ```
 //!
 //! | module | purpose |

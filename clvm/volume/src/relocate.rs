@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   begin:  lv ─▶ pv0            becomes  lv ─▶ pvmove0 ─▶ { pv0, pv1 }, mirrors that copy
-//!   moved:                                a piece is whole at its new place, and counts there
-//!   finish:                               lv ─▶ pv1         once all pieces are
+//!   moved:                                a piece is fully copied, and its destination is now authoritative
+//!   finish:                               lv ─▶ pv1         once all pieces have moved
 //!   abort:                                lv ─▶ pv1 where a piece was moved, pv0 elsewhere
 //! ```
 //!

@@ -1,8 +1,8 @@
 //! File systems in user space: the kernel's FUSE protocol, and a server loop that runs on a reactor ([`reactor::Home`]).
 //!
 //! ```text
-//!   a file of the mount ── kernel ── /dev/fuse ──▶ Server ── wire::parse ──▶ FileSystem::call(request, reply)
-//!                                        ▲                                          │ now, or when it is done
+//!   a file on the mount ── kernel ── /dev/fuse ──▶ Server ── wire::parse ──▶ FileSystem::call(request, reply)
+//!                                        ▲                                          │ immediately, or on completion
 //!                                        └──────────── Connection ◀── Reply ◀───────┘
 //! ```
 //!

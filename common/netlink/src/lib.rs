@@ -1,8 +1,8 @@
 //! Netlink, the kernel's interface for networking, packet filters, and drivers with a generic netlink family.
 //!
 //! ```text
-//!   message:  length, type, flags, sequence, port │ header of the protocol │ attributes
-//!   answers:  messages of the same sequence, then an acknowledgement; of a dump, many, then its end
+//!   message:  length, type, flags, sequence, port │ protocol header │ attributes
+//!   replies:  messages with the same sequence number, then an acknowledgement; for a dump, many messages, then an end marker
 //! ```
 //!
 //! This example lists the host's addresses:

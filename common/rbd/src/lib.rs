@@ -1,8 +1,8 @@
 //! A Ceph image as a block device, using the installed librados and librbd, which are loaded at run time.
 //!
 //! ```text
-//!   users ══relay══▶ driver (a home of its own) ── rbd_aio_* ──▶ librbd's threads ── mail ──▶ driver
-//!   keeper (a thread that may wait for ever): opens, asks for the size, closes
+//!   users ══relay══▶ driver (dedicated reactor) ── rbd_aio_* ──▶ librbd's threads ── message ──▶ driver
+//!   keeper (a thread that may block forever): opens the image, queries its size, closes it
 //! ```
 //!
 //! librbd's cache is off, so an acknowledged write is on the OSDs and visible to all nodes. librbd cannot cancel a request. After

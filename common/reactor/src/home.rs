@@ -2,10 +2,10 @@
 //!
 //! ```text
 //!            ┌─────────────────────── Home: one thread, one ring ───────────────────────┐
-//!   sockets ─┤ event of lane n ──▶ resident n                                           │
-//!   files   ─┤ finished block requests ──▶ their frames                                 │
-//!   jobs    ─┤ Home::run, ResidentRef::tell/ask ──▶ run here                            │
-//!            │ then each resident's `turn`, in the order they came, until none has work │
+//!   sockets ─┤ event in lane n ──▶ handler n                                            │
+//!   files   ─┤ completed block requests ──▶ their frames                                │
+//!   jobs    ─┤ Home::run, ResidentRef::tell/ask ──▶ run on this thread                  │
+//!            │ then each handler's `turn`, in installation order, until all are idle    │
 //!            └──────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!            ┌────────────────────────────── one thread ───────────────────────────────┐
-//!  sockets ──┤ Ring::turn: submit what was queued, spin or sleep, take completions      │
-//!  files   ──┤   ├─ sockets, mailboxes ──▶ Ring::next_event  ──▶ the engine             │
-//!  timers  ──┤   └─ files ──▶ block::CompletionQueue ──▶ frames of the requests         │
-//!  mail    ──┤                                                                          │
-//!            └───────────────────────────────────────────────────────────────────────────┘
+//!  sockets ──┤ Ring::turn: submit queued operations, spin or sleep, reap completions   │
+//!  files   ──┤   ├─ sockets, mailboxes ──▶ Ring::next_event  ──▶ the engine            │
+//!  timers  ──┤   └─ files ──▶ block::CompletionQueue ──▶ the requests' frames          │
+//!  messages ─┤                                                                         │
+//!            └─────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
 //! Invariants:

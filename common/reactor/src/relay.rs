@@ -1,9 +1,9 @@
 //! Relay channels, through which other threads use a device that one reactor ([`Home`]) serves.
 //!
 //! ```text
-//!   user's thread                                   the home's thread
-//!   submit ─▶ park the request, loosen its buffers ──mail──▶ a request of the home's own ─▶ device's channel
-//!   completion queue ◀─ unpark, settle the buffers ◀──mail── its completion
+//!   user's thread                                               reactor's thread
+//!   submit ─▶ park the request, detach its buffers ──message──▶ the reactor's own request ─▶ device's channel
+//!   completion queue ◀─ unpark, reattach buffers ◀───message─── its completion
 //! ```
 //!
 //! Buffers move between threads without a copy. A parked request completes exactly once: with the reactor's reply, or with

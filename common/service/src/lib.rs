@@ -1,9 +1,9 @@
 //! Daemon infrastructure: backgrounding, logging, signals, the supervisor protocol and the pid file.
 //!
 //! ```text
-//!   foreground ── run ──▶ the same program in a session of its own ── Service::ready ──▶ the foreground returns
+//!   foreground ── run ──▶ the same program in a new session ── Service::ready ──▶ the foreground process exits
 //!                                  │
-//!                                  └── Ending::wait ◀── signals, an administrator, a part that failed
+//!                                  └── Ending::wait ◀── signals, an administrator, a failed component
 //! ```
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]

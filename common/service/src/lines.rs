@@ -1,8 +1,8 @@
 //! Non-blocking log output: a queue of lines, and a thread that writes them.
 //!
 //! ```text
-//!   any thread ── Lines::push, never waits ──▶ queue ──▶ thread "log" ──▶ Out (may stand still as long as it likes)
-//!                     └ no room: counted; the next line that finds room says how many are missing before it
+//!   any thread ── Lines::push, never blocks ──▶ queue ──▶ thread "log" ──▶ Out (may block indefinitely)
+//!                     └ queue full: the line is dropped and counted; the next line that fits reports the count
 //! ```
 
 use std::io;

@@ -1,7 +1,7 @@
 //! Checks every structure, reference and count of a GFS2 file system.
 //!
 //! ```text
-//!   superblock ─▶ groups and their bitmaps ─▶ every inode that has a name ─▶ those that have none ─▶ bitmaps, totals, journals
+//!   superblock ─▶ resource groups and their bitmaps ─▶ linked inodes ─▶ unlinked inodes ─▶ bitmaps, totals, journals
 //! ```
 //!
 //! The check is read-only. It needs memory for two copies of the bitmaps and one record per inode. A journal that needs replay is

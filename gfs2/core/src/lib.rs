@@ -1,11 +1,11 @@
 //! The operations of a mounted GFS2 file system, without I/O (sans-IO).
 //!
 //! ```text
-//!   user ─▶ an operation ─▶ Look: reads blocks that are in memory ─▶ answer, and where on the disk content is
-//!                        └▶ Change: new blocks over the old ones ─▶ taken over as a whole, or not at all
-//!                                          │ a block or its glock is missing: it is fetched, and the operation begins again
-//!                                          ▼
-//!   FileSystem::commit ─▶ the journal ─▶ FileSystem::checkpoint ─▶ the blocks' own places
+//!   user ─▶ operation ─▶ Look: reads cached blocks ─▶ result, and the disk location of file data
+//!                     └▶ Change: new blocks overlay the old ones ─▶ applied atomically, or not at all
+//!                                           │ if a block or its glock is missing, it is fetched and the operation restarts
+//!                                           ▼
+//!   FileSystem::commit ─▶ journal ─▶ FileSystem::checkpoint ─▶ in-place writes
 //! ```
 //!
 //! # How an engine uses this

@@ -1,9 +1,9 @@
 //! The GFS2 mounts of this host. Connects gfs2/node to a thread, FUSE, a device and the lock manager.
 //!
 //! ```text
-//!   kernel ─ /dev/fuse ─▶ ┌─ a Home for each mount: fuse::Server ─▶ calls ─▶ gfs2_node::Node ─▶ block::Channel ─┐
-//!      ▲                  └──────────────── locks ◀─▶ ha_locks::Session ──── jobs: a thread each ───────────────┘
-//!      └─ pages are forgotten by a process of its own, which can wait for this one
+//!   kernel ─ /dev/fuse ─▶ ┌─ one Home per mount: fuse::Server ─▶ calls ─▶ gfs2_node::Node ─▶ block::Channel ─┐
+//!      ▲                  └──────────────── locks ◀─▶ ha_locks::Session ──── jobs: one thread each ──────────┘
+//!      └─ a helper process, which may block on this one, invalidates cached pages
 //! ```
 //!
 //! mount.gfs2 creates the kernel mount in its own namespace, and hands the FUSE connection to the daemon. The file system is

@@ -1,8 +1,8 @@
 //! The first steps in opening a file system: finding its system files, and replaying the journals of crashed mounts.
 //!
 //! ```text
-//!   Disk ─▶ System::find: superblock, master directory, groups ─▶ Journal::open ─▶ Journal::head ─▶ replay ─▶ clean
-//!   changes of a node ─▶ Transaction::encode ─▶ its journal
+//!   Disk ─▶ System::find: superblock, master directory, resource groups ─▶ Journal::open ─▶ Journal::head ─▶ replay ─▶ clean
+//!   a node's changes ─▶ Transaction::encode ─▶ its journal
 //! ```
 //!
 //! A journal is a ring of transactions. Each ends with a header that records the tail, where a replay starts. The newest valid

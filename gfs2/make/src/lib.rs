@@ -1,7 +1,7 @@
 //! Creates GFS2 file systems that a stock kernel can mount.
 //!
 //! ```text
-//!   │ superblock │ group with journal 0 │ group with journal 1 │ ... │ group: the file system's files, root │ group │ ...
+//!   │ superblock │ group with journal 0 │ group with journal 1 │ ... │ group: system files, root │ group │ ...
 //! ```
 //!
 //! [`Plan::new`] computes the layout without reading the disk, and [`Plan::write`] writes it. The superblock is written last, so

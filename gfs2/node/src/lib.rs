@@ -1,9 +1,9 @@
 //! One node's mount of a GFS2 file system that other nodes may share. It performs no I/O itself (sans-IO).
 //!
 //! ```text
-//!   users ─▶ Node::lookup, write, ... ─▶ gfs2_core ─ lacks a block ─▶ block::Channel
-//!                    ▲                       └────── lacks a glock ─▶ Host::ask ─▶ Node::hear
-//!                    └─ Host::forget_pages ◀─ another node wants a glock: users stop, the journal lets go of it, caches forget it
+//!   users ─▶ Node::lookup, write, ... ─▶ gfs2_core ─ needs a block ─▶ block::Channel
+//!                    ▲                       └────── needs a glock ─▶ Host::ask ─▶ Node::hear
+//!                    └─ Host::forget_pages ◀─ another node wants a glock: stop users, clear it from the journal, drop caches
 //! ```
 //!
 //! Every activity is a future. [`Node::run`] polls all of them on one thread, in an order that depends only on the node's inputs.

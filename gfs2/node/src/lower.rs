@@ -1,7 +1,7 @@
 //! Demotes a glock for another node.
 //!
 //! ```text
-//!   wanted ─▶ its least time ─▶ operations that have begun ─▶ no more use ─▶ the kernel's caches ─▶ the journal ─▶ the lock manager
+//!   wanted ─▶ minimum hold time ─▶ drain operations ─▶ block further use ─▶ kernel caches ─▶ journal ─▶ lock manager
 //! ```
 
 use std::time::Duration;

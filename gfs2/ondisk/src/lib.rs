@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   64 KiB      superblock ─▶ master directory, root directory
-//!               resource groups: header, bitmap (2 bits a block) │ blocks: dinodes, pointers, data
+//!               resource groups: header, bitmap (2 bits per block) │ blocks: dinodes, pointers, data
 //!   master/     jindex/journalN   per_node/{inum_range,statfs_change,quota_change}N   inum   statfs   rindex   quota
 //! ```
 //!

@@ -1,8 +1,8 @@
 //! Repairs a GFS2 file system that is not mounted on any node.
 //!
 //! ```text
-//!   size of a block ─▶ replay ─▶ places of the groups ─▶ survey: who names and has what; it only reads
-//!     ─▶ inodes ─▶ directories ─▶ the file system's own files ─▶ lost+found ─▶ counts ─▶ bitmaps ─▶ gfs2/check has the last word
+//!   block size ─▶ replay ─▶ locate resource groups ─▶ survey (read-only): links and block ownership
+//!     ─▶ inodes ─▶ directories ─▶ system files ─▶ lost+found ─▶ counts ─▶ bitmaps ─▶ final check by gfs2/check
 //! ```
 //!
 //! Invariants:

@@ -2,8 +2,8 @@
 //! recovered, and when the LUN reports a change.
 //!
 //! ```text
-//!  INQUIRY ▶ TEST UNIT READY ▶ VPD pages ▶ READ CAPACITY ▶ MODE SENSE ▶ GET LBA STATUS ▶ REPORT TARGET PORT GROUPS ▶ over
-//!                  ▲                        a unit attention on the way: from here again
+//!  INQUIRY ▶ TEST UNIT READY ▶ VPD pages ▶ READ CAPACITY ▶ MODE SENSE ▶ GET LBA STATUS ▶ REPORT TARGET PORT GROUPS ▶ done
+//!                  ▲ a unit attention during the probe restarts it here
 //! ```
 //!
 //! Anything that the LUN does not report has a safe default: no limits without a Block Limits page, and a volatile cache without

@@ -82,7 +82,7 @@ impl Scan {
     }
 
     /// Handles the command's completion.
-    #[allow(clippy::needless_pass_by_value)] // like everywhere: its buffers end here
+    #[allow(clippy::needless_pass_by_value)] // consumes the buffers, like other completion handlers
     pub fn completed(&mut self, cx: &mut Cx<'_>, completed: Completed) {
         if let Some(probe) = &mut self.probe {
             probe.completed(cx, &completed);

@@ -1,10 +1,10 @@
 //! The engine's state on the reactor thread (sessions, sockets, paths and disks), and the loop that drives it.
 //!
 //! ```text
-//!  sockets ─▶ Session ─ Completed ─▶ Disk ─ Finish ─▶ completions of the thread ─▶ whoever submitted
+//!  sockets ─▶ Session ─ Completed ─▶ Disk ─ Finish ─▶ the thread's completion queue ─▶ submitter
 //!     ▲          ▲                    │  ▲
 //!     │          └────── Issue ───────┘  └── Inbox ◀── Port::submit
-//!     └── one send a connection and turn
+//!     └── one send per connection and loop iteration
 //! ```
 //!
 //! The state machines do not refer to each other. Each command in flight has an [`Owner`] in one table, and its key there is the

@@ -4,7 +4,7 @@
 //!   # BEGIN RECORD 2.1.8            Record::parse ──▶  Node { name, startup, session, conn, iface, .. }
 //!   node.name = iqn.2020-01.com.x   ◀── Record::write
 //!   ...
-//!   # node.plinth.shared = Yes      keys of Plinth's own: a comment for open-iscsi
+//!   # node.plinth.shared = Yes      Plinth-specific keys, which open-iscsi treats as comments
 //!   # END RECORD
 //! ```
 //!

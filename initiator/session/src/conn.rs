@@ -5,7 +5,7 @@
 //!   Action::Connect          connected            final Login Response
 //!   ───────────────▶ Opening ─────────▶ Login ─────────────────────▶ Full
 //!                       │                 │                            │
-//!                       └─────────────────┴──── Action::Close ─────────┴──▶ Dead ──(both batches back)──▶ gone
+//!                       └─────────────────┴──── Action::Close ─────────┴──▶ Dead ──(both batches returned)──▶ freed
 //! ```
 
 use base::Mono;

@@ -2,7 +2,7 @@
 //! session with all of its connections, or one discovery session.
 //!
 //! ```text
-//!   submit ─▶ command ─▶ tx ─▶ bytes       bytes ─▶ rx ─┬▶ login ─▶ recover   (up, lost, back, over)
+//!   submit ─▶ command ─▶ tx ─▶ bytes       bytes ─▶ rx ─┬▶ login ─▶ recover   (up, lost, recovered, ended)
 //!                ▲                                      ├▶ command            (Data-In, R2T, SCSI Response)
 //!                └──────── timers: manage (aborts) ◀────┴▶ full, manage, text (everything else)
 //! ```

@@ -1,9 +1,9 @@
 //! The login of a connection (RFC 7143 6.3, 11.12, 11.13).
 //!
 //! ```text
-//!   names, AuthMethod ──▶ Security ──CHAP, as many texts as it takes──▶ Operational ──every key──▶ full feature phase
+//!   names, AuthMethod ──▶ Security ──CHAP, as many texts as needed──▶ Operational ──all keys──▶ full feature phase
 //!                            │                                             │
-//!                            └───── status 0x01xx: elsewhere, 0x02xx, 0x03xx: no ──▶ Action::Close, and what follows
+//!                            └───── status 0x01xx: redirect; 0x02xx, 0x03xx: refused ──▶ Action::Close, then the next step
 //! ```
 //!
 //! Either side may split a text across several PDUs (C bit). The other side replies with empty PDUs until the text is complete.

@@ -2,9 +2,9 @@
 //! terminates a timed-out command.
 //!
 //! ```text
-//!   command too late ─▶ ABORT TASK ──no answer, refused──▶ LOGICAL UNIT RESET ──▶ TARGET WARM RESET ──▶ the session is lost
-//!                           │                                  │                      │
-//!                           └─ done: this command is over      └─ those of the unit   └─ all of them
+//!   command timeout ─▶ ABORT TASK ──no response, rejected──▶ LOGICAL UNIT RESET ──▶ TARGET WARM RESET ──▶ the session is lost
+//!                           │                                    │                      │
+//!                           └─ done: ends this command           └─ the LUN's commands  └─ all commands
 //! ```
 //!
 //! A function affects only the commands whose CmdSN precedes its own. Later commands continue.

@@ -1,8 +1,8 @@
 //! The receive path, which parses bytes into PDUs (RFC 7143 11.2).
 //!
 //! ```text
-//!   Header ──BHS, digest──▶ Data ──all of the segment──▶ Trailer ──padding, digest──▶ on_pdu, Header
-//!     └────────no data segment───────────────────────────────────────────────────────▲
+//!   Header ──BHS, digest──▶ Data ──whole segment──▶ Trailer ──padding, digest──▶ on_pdu, Header
+//!     └────────no data segment─────────────────────────────────────────────────────▲
 //! ```
 //!
 //! Read data goes into the command's buffers. Small amounts are copied from the staging buffer, and the rest of a large segment

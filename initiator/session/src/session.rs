@@ -21,8 +21,8 @@ const SPARE_BATCHES: usize = 8;
 /// A session's state (RFC 7143 8.3, with the recovery transitions of error recovery level 0).
 ///
 /// ```text
-///   Opening ──login──▶ Up ──connection lost, target's wish──▶ Pausing ──time──▶ Opening
-///      └───────────────┴──────────────── logout, refused for good ──────────────────▶ Over
+///   Opening ──login──▶ Up ──connection lost, target's request──▶ Pausing ──delay─▶ Opening
+///      └───────────────┴──────────────── logout, permanently refused ────────────▶ Over
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {

@@ -1,8 +1,8 @@
 //! A connection's send path: a queue of items that are encoded as PDUs only when the engine asks for a batch.
 //!
 //! ```text
-//!   push ──▶ queue ──gather──▶ batch (with the engine) ──done(all)──▶ buffers back to their commands
-//!                                └──done(part)──▶ rest ──gather──▶ the same batch without what was sent
+//!   push ──▶ queue ──gather──▶ batch (held by the engine) ──done(all)──▶ buffers return to their commands
+//!                                └──done(part)──▶ remainder ──gather──▶ the same batch without the bytes already sent
 //! ```
 //!
 //! Write data is not copied: a command's buffer moves into the batch and back. A command's header is encoded directly into the

@@ -4,9 +4,9 @@
 //! blank   = white space | "#" up to the end of the line
 //! word    = letters, digits, ".", "_", "/", "-"
 //! quoted  = '"' anything on one line, with \" and \\ '"'
-//! inet6   = "[" an address, with a zone behind "%" "]"
+//! inet6   = "[" an address, with a zone after "%" "]"
 //! mark    = one of { } ; : [ ]
-//! skipped = "{" anything, with its own braces in pairs "}"
+//! skipped = "{" anything with balanced braces "}"
 //! ```
 
 use std::borrow::Cow;

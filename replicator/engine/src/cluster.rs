@@ -1,13 +1,13 @@
 //! Resources whose peer is a node of the same cluster. If the nodes lose contact, the cluster decides which one continues.
 //!
 //! ```text
-//!   connection lost ─▶ requests wait ─▶ Happened::Apart ─▶ the cluster ─┬─▶ Word::Harmless ─▶ they go on without the peer
-//!                                                                       └─▶ Word::GiveUp ───▶ refused, the door is closed
-//!   the peer is a member ─▶ Word::Together ─▶ connected ─▶ both have the same ─▶ primary again, the door is open
+//!   connection lost ─▶ requests wait ─▶ Happened::Apart ─▶ the cluster ─┬─▶ Word::Harmless ─▶ they resume without the peer
+//!                                                                       └─▶ Word::GiveUp ───▶ they fail, the I/O gate closes
+//!   the peer is a member ─▶ Word::Together ─▶ connected ─▶ both are in sync ─▶ primary again, the I/O gate opens
 //! ```
 //!
 //! Each resource has a `Guard` from `replicator/cluster`, which decides what a verdict requires. This module carries that out.
-//! The "door" is a volume's I/O gate.
+//! A volume's `door` is its I/O gate.
 
 use std::time::Duration;
 

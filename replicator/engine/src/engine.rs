@@ -1,9 +1,9 @@
 //! The engine's state on the reactor thread, and its loop iteration.
 //!
 //! ```text
-//!   sockets ─▶ stream ─▶ machine ─▶ disks, sockets, users
-//!   disks ───▶ answers ─▶  ▲
-//!   users ───▶ inbox ──────┘
+//!   sockets ─▶ stream ─▶ state machine ─▶ disks, sockets, users
+//!   disks ───▶ completions ─▶  ▲
+//!   users ───▶ inbox ──────────┘
 //! ```
 
 use std::cell::RefCell;

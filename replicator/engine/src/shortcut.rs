@@ -1,8 +1,8 @@
 //! The read fast path. Reads go directly from the caller's thread to the disk, bypassing the state machine and its thread.
 //!
 //! ```text
-//!   read ─▶ may the disk be read, and nothing is written there? ─▶ disk ─▶ still so, and nothing began meanwhile? ─▶ answered
-//!                              └─ no ─▶ the replicator ◀───────────────────────────┴─ no, or an error
+//!   read ─▶ disk readable, no overlapping write? ─▶ disk ─▶ still true, and no write started meanwhile? ─▶ completed
+//!                             └─ no ─▶ the replicator ◀─────────────────┴─ no, or an error
 //! ```
 //!
 //! The state machine would also submit such a read immediately. It still handles every other case: waiting for an incomplete

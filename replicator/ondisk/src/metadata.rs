@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   begin ─▶ Go ────────────────────────────┐
-//!        └─▶ Wait ─▶ next_io, done ─▶ next_granted ─▶ the write ─▶ set, where the peer has it not ─▶ end
+//!        └─▶ Wait ─▶ next_io, done ─▶ next_granted ─▶ the write ─▶ set, if the peer lacks the data ─▶ end
 //! ```
 //!
 //! The caller performs everything that [`Metadata::next_io`] returns, concurrently and in any order, and reports each completion

@@ -1,8 +1,8 @@
 //! The copy-on-write layer in front of the disk. It copies old data before a write overwrites it.
 //!
 //! ```text
-//!   write ─▶ its chunks are settled? ── yes ─────────────────────────────────────────────────────▶ disk
-//!                  └── no ─▶ waits ─▶ batch: read, store, flush, map, flush ─▶ settled ──────────────┘
+//!   write ─▶ are its chunks settled? ── yes ─────────────────────────────────────────────────▶ disk
+//!                  └── no ─▶ wait ─▶ batch: read, store, flush, map, flush ─▶ settled ─────┘
 //! ```
 //!
 //! Only one batch is in flight. Writes that arrive meanwhile share the next one, so a resync pays two flushes for several

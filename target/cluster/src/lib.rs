@@ -2,12 +2,12 @@
 //! serve concurrently. Sans-IO, built on the group [`GROUP`] of [`ha_node::group`].
 //!
 //! ```text
-//!   scsi::LogicalUnit ── Wish ──▶ Machine ── message ──▶ one order ──▶ Ledger, the same on every keeper ──▶ its file
-//!          ▲                                                              │ a round: every server has done its part,
-//!          └──────────────── install, hold, abort; Verdict ◀──────────────┘ and every keeper has stored it
+//!   scsi::LogicalUnit ── Wish ──▶ Machine ── message ──▶ total order ──▶ Ledger, identical on every ledger holder ──▶ its file
+//!          ▲                                                               │ one round: every server has applied it,
+//!          └──────────────── install, hold, abort; Verdict ◀───────────────┘ and every ledger holder has persisted it
 //! ```
 //!
-//! The *ledger* is the replicated state. A *ledger holder* ("keeper" in the diagram) is a member that has it. A *server* of a LUN
+//! The *ledger* is the replicated state. A *ledger holder* ("keeper" in the code) is a member that has it. A *server* of a LUN
 //! is a ledger holder that exports the LUN.
 //!
 //! Invariants (tests/world checks them, and breaks each on purpose):

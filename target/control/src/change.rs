@@ -1,9 +1,9 @@
 //! Atomic configuration changes.
 //!
 //! ```text
-//!   copy of the state ─▶ requests: state changed, units and portals opened ─▶ kept on the disk ─▶ the engine's logins
-//!          ▲                              │ refused                            │ no space         decided by it, then
-//!          └───── everything back ◀───────┴────────────────────────────────────┘                 units and sessions end
+//!   copy the state ─▶ requests: change the state, open LUNs and portals ─▶ persist ─▶ apply it to the engine's logins,
+//!          ▲                           │ refused                              │       then close LUNs and end sessions
+//!          └───── roll back ◀──────────┴──────────────────────────────────────┘ no space
 //! ```
 //!
 //! Irreversible steps (closing LUNs, ending sessions) are deferred until the change is persisted. If another LUN needs a backing

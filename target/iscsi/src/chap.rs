@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!   initiator                                   target
-//!   AuthMethod=CHAP,None  ───────────────────▶  [Method]     picks what its accounts ask for
+//!   AuthMethod=CHAP,None  ───────────────────▶  [Method]     selects what its accounts require
 //!                         ◀───────────────────  AuthMethod=CHAP
-//!   CHAP_A=7,5            ───────────────────▶  [Algorithm]  picks by its own preference
+//!   CHAP_A=7,5            ───────────────────▶  [Algorithm]  selects by its own preference
 //!                         ◀───────────────────  CHAP_A=7 CHAP_I=.. CHAP_C=..
-//!   CHAP_N=.. CHAP_R=..   ───────────────────▶  [Challenge]  checks
+//!   CHAP_N=.. CHAP_R=..   ───────────────────▶  [Challenge]  verifies the response
 //!   (CHAP_I=.. CHAP_C=..) ◀───────────────────  (CHAP_N=.. CHAP_R=..)   [Done]
 //! ```
 //!

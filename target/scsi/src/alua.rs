@@ -5,8 +5,8 @@
 //! them with SET TARGET PORT GROUPS (explicit).
 //!
 //! ```text
-//!   active/optimized ◀──▶ active/non-optimized ◀──▶ standby ◀──▶ unavailable      every one to every other,
-//!          └──────────────── transitioning ◀──────────────────────────┘           transitioning implicitly alone
+//!   active/optimized ◀──▶ active/non-optimized ◀──▶ standby ◀──▶ unavailable      any state to any other;
+//!          └──────────────── transitioning ◀──────────────────────────┘           transitioning is implicit only
 //! ```
 
 use std::collections::BTreeMap;

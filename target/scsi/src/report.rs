@@ -92,7 +92,7 @@ fn one(entry: Option<&Entry>, timeouts: bool) -> Vec<u8> {
         b.bytes(&[0x01, 0, 0]); // SUPPORT: not supported
         return b.0;
     };
-    b.u8(u8::from(timeouts) << 7 | 0x03); // SUPPORT: as the standard says
+    b.u8(u8::from(timeouts) << 7 | 0x03); // SUPPORT: conforms to the standard
     b.u16(e.usage.len() as u16);
     b.bytes(e.usage);
     if timeouts {

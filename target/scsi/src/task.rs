@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   Start
-//!     ▼ checks in the order of SAM-5 5.3: attention, reservation, sanitize, ready, writable, CDB
+//!     ▼ checks in the order of SAM-5 5.3: unit attention, reservation, sanitize, ready, writable, CDB
 //!   handler ──▶ reply, or a Job that is stepped until it is done
 //! ```
 //!

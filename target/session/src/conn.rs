@@ -5,8 +5,8 @@
 //! ```text
 //!            accept/adopt                 final Login Response              Logout Request
 //!   (free) ───────────────▶ Login (S3/S4) ────────────────────▶ Full (S5) ───────────────▶ Closing (S6/S7)
-//!                             │ refused, time limit                │ protocol error, tx stall,    │ all sent, or
-//!                             │                                    │ no sign of life, management  │ `close_by` passed
+//!                             │ refused, timeout                   │ protocol error, tx stall,    │ all sent, or
+//!                             │                                    │ peer timeout, management     │ `close_by` passed
 //!                             ▼                                    ▼                              ▼
 //!                          Closing ────────────────────────────▶ Closing ─────────────────────▶ (free, Action::Close)
 //!      any state: socket failed, end of stream, handover ───────────────────────────────────▶ (free)

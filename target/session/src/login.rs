@@ -5,7 +5,7 @@
 //!   (Conn) ───────────────▶ Security stage ──────────────────────▶ Operational ─────────▶ finish ──▶ full feature
 //!             │ names: target, ACL, session       ▲                  stage                  │
 //!             │ ───────▶ handover, redirect       └ authentication                          │ an old session or
-//!             │          or refusal                 satisfied                               ▼ connection goes first
+//!             │          or refusal                 satisfied                               ▼ connection must end first
 //!             └─CSG=operational, no authentication needed──▶ Operational                  waits
 //! ```
 //!

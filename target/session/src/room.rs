@@ -5,8 +5,8 @@
 //! thread's space, the one that holds the least is served first.
 //!
 //! ```text
-//!   room for it, nobody waits ──▶ promised ──data, R2Ts──▶ executing ──end──▶ given back ──▶ to who waits
-//!   else ──▶ waits                   └── nothing moves for a while, and others wait: the session is ended
+//!   space available, no waiters ──▶ reserved ──data, R2Ts──▶ executing ──end──▶ released ──▶ granted to waiters
+//!   otherwise ──▶ waiting              └── no progress for a while, and others are waiting: the session is closed
 //! ```
 
 use std::time::Duration;

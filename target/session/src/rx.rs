@@ -1,8 +1,8 @@
 //! The receive path, which parses bytes into PDUs (RFC 7143 11.2).
 //!
 //! ```text
-//!   Header ──BHS, AHS, digest──▶ Data ──all of the segment──▶ Trailer ──padding, digest──▶ on_pdu, Header
-//!     └──────────no data segment───────────────────────────────────────────────────────────▲
+//!   Header ──BHS, AHS, digest──▶ Data ──whole segment──▶ Trailer ──padding, digest──▶ on_pdu, Header
+//!     └──────────no data segment────────────────────────────────────────────────────────▲
 //! ```
 //!
 //! The data segment of a large write is received directly into the command's memory. The staging buffer then takes only what

@@ -3,7 +3,7 @@
 //! ```text
 //!   Arriving ──whole PDU──▶ Held (CmdSN not yet due) ──due──▶ Gathering ──all data──▶ Executing ──task_done──▶ (free)
 //!                  └───────────────due────────────────────────▲              │
-//!      aborted in any of these: (free) at once                               └─aborted─▶ Aborting ──gone──▶ (free)
+//!      aborted in any of these: (free) immediately                           └─aborted─▶ Aborting ──ended──▶ (free)
 //! ```
 //!
 //! Task attributes may keep a command Dormant before it is Gathering ([`crate::order`]).

@@ -1,8 +1,8 @@
 //! The send path: a queue of PDUs that are serialized only when the engine asks for a batch.
 //!
 //! ```text
-//!   push ──▶ queue ──gather──▶ batch (with the engine) ──done(all)──▶ gone, or kept until acknowledged (level > 0)
-//!                                └──done(part)──▶ rest ──gather──▶ the same batch without what was sent
+//!   push ──▶ queue ──gather──▶ batch (held by the engine) ──done(all)──▶ freed, or retained until acknowledged (level > 0)
+//!                                └──done(part)──▶ remainder ──gather──▶ the same batch without the bytes already sent
 //! ```
 //!
 //! A read's reply is one entry, however many Data-In PDUs it becomes, and may span several batches. Its buffers move into the

@@ -3,8 +3,8 @@
 //! describes what has arrived.
 //!
 //! ```text
-//!   Flowing ──data lost, recovery level > 0──▶ Again ──every open sequence over──▶ Flowing, R2Ts from `received`
-//!      └─────data lost at level 0, or wrong───▶ Failed(fault) ──every open sequence over──▶ CHECK CONDITION
+//!   Flowing ──data lost, recovery level > 0────▶ Again ──all open sequences ended──▶ Flowing, R2Ts from `received`
+//!      └─────data lost at level 0, or invalid──▶ Failed(fault) ──all open sequences ended──▶ CHECK CONDITION
 //! ```
 //!
 //! Memory is allocated chunk by chunk as data arrives, never according to the length in a header.

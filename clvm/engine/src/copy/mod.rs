@@ -1,14 +1,14 @@
 //! Point-in-time backups of volumes that may be in use on any node, and restores.
 //!
 //! ```text
-//!   the node that copies: Backup          all nodes: Snapshot
-//!   makes the room, an LV ─ Prepare ────▶ activate the room, or watch that the volume stays inactive
-//!   the volume waits everywhere ─ Begin ▶ a change waits until its chunks are kept (clvm_snapshot::shared); the volume goes on
-//!   reads ─ Check, now and then and last ▶ was everything kept? what is read needs no keeping
-//!   End, and removes the room
+//!   copying node: Backup                     all nodes: Snapshot
+//!   create the store (an LV) ─ Prepare ────▶ activate the store, or ensure that the volume stays inactive
+//!   suspend the volume everywhere ─ Begin ─▶ resume I/O; a write waits until its chunks are copied (clvm_snapshot::shared)
+//!   read ─ Check (periodic, and last) ─────▶ was all old data preserved? Data already read needs no copy
+//!   End, then remove the store
 //! ```
 //!
-//! The "room" is the snapshot store, which holds the old contents of overwritten chunks. Any disturbance invalidates the
+//! The snapshot store (`room` in the code) holds the old contents of overwritten chunks. Any disturbance invalidates the
 //! snapshot: a node joins or leaves, the store fills up, or the volume is activated or reduced. The volume's I/O then continues
 //! immediately, and the next check fails the backup. Nothing needs recovery after a crash, and the only addition to the VG's
 //! metadata is a plain LV.

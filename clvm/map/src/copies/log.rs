@@ -2,8 +2,8 @@
 //! by a version 4 write-intent bitmap. Numbers are little-endian.
 //!
 //! ```text
-//!   0     DmRd, features, images, own number │ events, failed images │ recovery, resync │ level, layout │ ... │ sizes
-//!   4096  bitm, 4, uuid │ events, events when bits were cleared last │ sectors │ state, bytes of a region, ... │ 256: a bit a region
+//!   0     DmRd, features, images, this image's index │ events, failed images │ recovery, resync │ level, layout │ ... │ sizes
+//!   4096  bitm, 4, uuid │ events, events at the last bit clearing │ sectors │ state, region bytes, ... │ 256: one bit per region
 //! ```
 //!
 //! A superblock is one sector. The bitmap is written first, so that its event count is never older than the superblock's. If it

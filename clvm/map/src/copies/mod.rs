@@ -2,9 +2,9 @@
 //! image is filled while I/O continues.
 //!
 //! ```text
-//!   users' threads: channels ─▶ images        State: who counts, which regions may differ, who is at work where
-//!                      │  ▲ wait, go on         ▲
-//!                      ▼  │                     │
+//!   user threads: channels ─▶ images        State: in-sync images, regions that may differ, I/O in flight
+//!                     │  ▲ wait, resume       ▲
+//!                     ▼  │                    │
 //!   one thread:     Keeper ─ copies regions, writes the log ─▶ images, metadata volumes
 //! ```
 //!

@@ -1,8 +1,8 @@
 //! Paces the resync: at full speed while the device is idle, and otherwise slowly enough that users hardly wait.
 //!
 //! ```text
-//!   nobody else:  ▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮   regions side by side
-//!   users:        ▮▮······▮▮······▮▮····   one region, to its end, and then nothing for longer than that took
+//!   idle:  ▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮   several regions concurrently
+//!   busy:  ▮▮······▮▮······▮▮····   one whole region, then a pause that is longer than the copy took
 //! ```
 //!
 //! The resync never pauses within a region, because writes to that region wait until it is copied.

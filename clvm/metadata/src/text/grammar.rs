@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! entry    = key ( "{" entries "}" | "=" ( value | "[" { value [","] } "]" ) )
-//! key      = letters but blanks # = { }, or a string
+//! key      = any characters except whitespace and # = { }, or a string
 //! value    = number | string | bare word
-//! number   = [+-] digits [ "." digits ]           with a leading 0 it is octal, as in C
+//! number   = [+-] digits [ "." digits ]           a leading 0 means octal, as in C
 //! string   = '"' with \" and \\ inside '"', or between ' without escapes
 //! comment  = "#" up to the end of the line
 //! ```

@@ -1,10 +1,10 @@
 //! A snapshot of a volume that several nodes write to. It is valid only while all of them stay alive.
 //!
 //! ```text
-//!   the room: │ node 1: records, slots │ node 2: records, slots │ ...      each area has one writer; all read all
+//!   store: │ node 1: records, slots │ node 2: records, slots │ ...      each area has one writer; all nodes read all areas
 //! ```
 //!
-//! The "room" is the snapshot store. Nodes need no lock or message per chunk, because they all follow two rules:
+//! The code calls the store `room`. Nodes need no lock or message per chunk, because they all follow two rules:
 //! 1. A node overwrites a chunk only once it knows that some node's record covers it. A record is written after the data that it
 //!    refers to.
 //! 2. To get a chunk's old contents, a node reads the volume first and the records afterwards. If no record covers the chunk, no

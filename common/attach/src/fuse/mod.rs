@@ -1,8 +1,8 @@
 //! The FUSE backend: a file on a FUSE file system, with a direct I/O loop device on top.
 //!
 //! ```text
-//!   /dev/loopN ── direct IO ──▶ file of a mount without a place ── /dev/fuse ──▶ server ──▶ device
-//!                                    └────────── both ends are kept by the helper's process too ──┘
+//!   /dev/loopN ── direct I/O ──▶ file on a mount with no mount point ── /dev/fuse ──▶ server ──▶ device
+//!                                     └────── the helper process also holds both ends ─────────────┘
 //! ```
 //!
 //! The file system therefore outlives this daemon, and the kernel's requests wait for the next daemon. Since Linux 6.9, the

@@ -1,9 +1,9 @@
 //! Serves the kernel's NBD client from block devices, on their reactor.
 //!
 //! ```text
-//!   socket ─▶ staging: many requests at once ─▶ parse ─▶ Request, frame = (connection, cookie) ─▶ device's channel
-//!     ▲                └ rest of a large write: straight into its buffer                            │
-//!     └──── one message for all replies that are ready ◀── Connection::complete ◀───────────────────┘
+//!   socket ─▶ staging: many requests per read ─▶ parse ─▶ Request, frame = (connection, cookie) ─▶ device's channel
+//!     ▲                └ rest of a large write: directly into its buffer                              │
+//!     └──── one message for all replies that are ready ◀── Connection::complete ◀─────────────────────┘
 //! ```
 //!
 //! Invariants: at most one receive and one send are in flight. A request gets one reply, after the device has completed it.

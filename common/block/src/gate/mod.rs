@@ -2,9 +2,9 @@
 //! fenced. Only the cluster changes its state, and the [`Gated`] layer enforces it.
 //!
 //! ```text
-//!   cluster ── Gate::set ──▶ ┌ Gate ┐ ◀── one load a request ── channels of Gated, on any thread ──▶ device
-//!           ◀─ when_settled ─┘      └──── calls them ──▶ they let go of, or refuse, what waits, and say when
-//!                                                        nothing is under way that passed before
+//!   cluster ── Gate::set ──▶ ┌ Gate ┐ ◀── one load per request ── channels of Gated, on any thread ──▶ device
+//!           ◀─ when_settled ─┘      └──── notifies them ──▶ they release or reject waiting requests, and report
+//!                                                           when all requests that passed earlier have completed
 //! ```
 //!
 //! Invariants: the epoch never decreases. A channel opened before or during a fence is rejected forever, even after the gate

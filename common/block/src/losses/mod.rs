@@ -12,8 +12,8 @@
 //! written. If every write is FUA, there are no unflushed writes, and each writer receives its own error.
 //!
 //! ```text
-//!   write ─▶ device ─▶ noted as soft ─▶ epoch as at its start? ─ yes ─▶ answered       no ─▶ it may be among the lost
-//!   flush ─▶ device ─▶ any news? ─▶ epoch as at its start, nothing lost? ─ yes ─▶ what was soft at its start is safe
+//!   write ─▶ device ─▶ record as soft ─▶ epoch unchanged? ─ yes ─▶ complete       no ─▶ the write may have been lost
+//!   flush ─▶ device ─▶ writeback error? ─▶ epoch unchanged, nothing lost? ─ yes ─▶ writes soft at its start are durable
 //! ```
 //!
 //! A write records itself as unflushed ("soft") before it reads the epoch, and a loss increments the epoch before it reads those

@@ -1,9 +1,9 @@
 //! A process-wide pool of worker threads for system calls that may block on a disk.
 //!
 //! ```text
-//!   hand ─▶ the file's lane ── has its threads? ─ no ─▶ ready ─▶ an idle thread, or a new one ─▶ mail to the ring
-//!                 ▲                    └─ yes: waits                          │
-//!                 └────────────────── the lane's next job ◀───────────────────┘
+//!   hand ─▶ the file's lane ── at its thread limit? ─ no ─▶ ready ─▶ an idle or new thread ─▶ message to the ring
+//!                 ▲                     └─ yes: wait                             │
+//!                 └────────────────── the lane's next job ◀──────────────────────┘
 //! ```
 //!
 //! Each file has its own queue (a lane) with a thread limit, so a hung disk cannot occupy other files' threads. (A ring's kernel

@@ -4,9 +4,9 @@
 //!   /etc/iscsi/iscsid.conf, initiatorname.iscsi
 //!   /etc/iscsi/nodes/IQN/ADDRESS,PORT,TPGT/IFACE           a node record
 //!   /etc/iscsi/nodes/IQN/ADDRESS,PORT                      the same without a portal group tag
-//!   /etc/iscsi/send_targets/ADDRESS,PORT/st_config         a discovery record, and beside it a link for each node that it
-//!   /etc/iscsi/send_targets/ADDRESS,PORT/IQN,ADDRESS,PORT,TPGT,IFACE -> /etc/iscsi/nodes/IQN/ADDRESS,PORT,TPGT    found
-//!   /etc/iscsi/static/IQN,ADDRESS,PORT,TPGT,IFACE -> ...   a link for each node that was made by hand
+//!   /etc/iscsi/send_targets/ADDRESS,PORT/st_config         a discovery record, alongside one link per discovered node:
+//!   /etc/iscsi/send_targets/ADDRESS,PORT/IQN,ADDRESS,PORT,TPGT,IFACE -> /etc/iscsi/nodes/IQN/ADDRESS,PORT,TPGT
+//!   /etc/iscsi/static/IQN,ADDRESS,PORT,TPGT,IFACE -> ...   one link per manually created node
 //!   /etc/iscsi/ifaces/IFACE                                an interface record
 //! ```
 //!

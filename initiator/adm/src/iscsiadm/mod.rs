@@ -1,9 +1,9 @@
 //! `iscsiadm`, compatible with open-iscsi's command. It manages open-iscsi's records and the node daemon's sessions.
 //!
 //! ```text
-//!   options ─▶ discovery   records of portals; what they answer becomes node records
-//!              node        node records; their sessions: login
-//!              session     sessions: shown, logout, rescan
+//!   options ─▶ discovery   portal records; the portals' replies become node records
+//!              node        node records, and login to their sessions
+//!              session     sessions: show, logout, rescan
 //!              iface       interface records
 //! ```
 //!

@@ -1,10 +1,11 @@
 //! The state machine of one multipath disk.
 //!
 //! ```text
-//!            ┌─ an earlier write overlaps, no room to keep it ─▶ held ─┐
-//!  submit ───┤                                                        ├─▶ ready ─▶ out on a path ─▶ finished
-//!            └────────────────────────────────────────────────────────┘     ▲            │
-//!                                                                           └── again ◀──┘  lost, busy, attention
+//!            ┌─ overlaps an earlier write, or no space to retain it ─▶ held ─┐
+//!  submit ───┤                                                               ├─▶ ready ─▶ in flight on a path ─▶ finished
+//!            └───────────────────────────────────────────────────────────────┘     ▲                │
+//!                                                                                  └── retry ◀──────┘  path lost, busy,
+//!                                                                                                      unit attention
 //! ```
 //!
 //! Invariants:

@@ -1,10 +1,10 @@
 //! Recovery after the LUN may have lost its volatile cache.
 //!
 //! ```text
-//!            power on, reset (29h), a session that came back, a deferred error, a failed flush
-//!  Serving ──────────────────────────────────▶ Draining ── nothing is out ──▶ Replaying ── all written ──▶ Serving
-//!                                                  ▲                             │ the same again
-//!                                                  └─────────────────────────────┘
+//!            power on, reset (29h), a recovered session, a deferred error, a failed flush
+//!  Serving ──────────────────────────────────▶ Draining ── nothing in flight ──▶ Replaying ── all written ──▶ Serving
+//!                                                  ▲                                 │ another such event
+//!                                                  └─────────────────────────────────┘
 //! ```
 //!
 //! Draining waits for the commands in flight. A write among them may have been executed before or after the loss, so it is

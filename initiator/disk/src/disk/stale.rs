@@ -10,10 +10,10 @@
 //! SET affects only the new session in tgt, and the kernel's target rejects it.
 //!
 //! ```text
-//!   a write is lost ─▶ a path works, and what the lost one carried has arrived ─▶ the other paths rest, and their commands end
-//!                             ▲                                                                │
-//!                             └── no answer, refused ◀── LOGICAL UNIT RESET ◀──────────────────┘
-//!                                                              └── done: what waited goes on
+//!   a write goes stale ─▶ a path works, and the lost path's data has arrived ─▶ suspend and drain the other paths
+//!                             ▲                                                             │
+//!                             └── no response, rejected ◀── LOGICAL UNIT RESET ◀────────────┘
+//!                                                                   └── done: waiting requests resume
 //! ```
 //!
 //! If the target rejects the reset, a stale write expires after [`STALE_MAX`], by which time no component is assumed to hold the

@@ -1,7 +1,7 @@
 //! `drbdadm`: reads drbd.conf and applies it to this host.
 //!
 //! ```text
-//!   arguments ─▶ command ─┬─▶ show: what the file alone can tell
+//!   arguments ─▶ command ─┬─▶ show: output that needs only the configuration file
 //!   files ─▶ selection ───┴─▶ plan: steps ─▶ run: the node daemon, drbdmeta, handlers; -d only prints them
 //! ```
 

@@ -1,9 +1,9 @@
 //! `drbdsetup`: individual calls to the node's replicator, with the arguments, output and exit codes of DRBD 8.4.
 //!
 //! ```text
-//!   arguments ─▶ command ─┬─▶ change: a request, as drbdadm makes them, too
-//!                         ├─▶ look: views of the node as text
-//!                         └─▶ events: for as long as somebody reads
+//!   arguments ─▶ command ─┬─▶ change: a request like those that drbdadm sends
+//!                         ├─▶ look: the node's state as text
+//!                         └─▶ events: streamed until the reader stops
 //! ```
 
 mod arguments;

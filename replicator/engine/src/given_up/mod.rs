@@ -2,7 +2,7 @@
 //! anything is overwritten.
 //!
 //! ```text
-//!   Event::Met: this node's data go ─▶ writes to the disk wait ─▶ a store is made ─▶ they go on, behind copies
+//!   Event::Met: this node discards its data ─▶ disk writes wait ─▶ a store is created ─▶ writes resume with copy-on-write
 //!   Event::BeforeResync ─▶ waits for the store ─▶ before-resync-target ─▶ the resync
 //! ```
 

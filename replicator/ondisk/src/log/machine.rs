@@ -1,8 +1,8 @@
 //! The activity log of an attached device: which extents it contains, and which writes are waiting for a transaction.
 //!
 //! ```text
-//!   begin ─▶ in the log: go on
-//!        └─▶ waits ─▶ Step::Prepare (bitmap of what leaves) ─▶ Step::Write ─▶ granted
+//!   begin ─▶ already in the log: proceed
+//!        └─▶ wait ─▶ Step::Prepare (bitmap of the evicted extents) ─▶ Step::Write ─▶ granted
 //! ```
 //!
 //! Only one transaction is in flight, and writes that arrive meanwhile share the next one. A write gets all its extents or none,

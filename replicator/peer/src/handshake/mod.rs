@@ -1,14 +1,14 @@
 //! The connection handshake, which establishes the data and meta sockets between two nodes.
 //!
 //! ```text
-//!   [Meeting]     both sides connect and listen; a connection's first packet says whether it is the data or the meta socket
-//!        │        both are there, and stay for a ping-timeout
-//!   [Features]    both say what they speak; the highest common version is taken
-//!        │        with a shared-secret alone:
-//!   [Challenge]   both send random bytes,
-//!   [Response]    and get their HMAC back
+//!   [Meeting]     both sides connect and listen; a connection's first packet identifies it as the data or the meta socket
+//!        │        both sockets are connected, and stay up for one ping-timeout
+//!   [Features]    both sides announce what they support; the highest common version is used
+//!        │        only with a shared-secret:
+//!   [Challenge]   both sides send random bytes,
+//!   [Response]    and receive their HMAC
 //!        │
-//!   [Protocol]    both say what has to be alike, and compare
+//!   [Protocol]    both sides send the settings that must match, and compare them
 //!        ▼
 //!   Outcome::Connected, or Outcome::Failed with what to do next
 //! ```

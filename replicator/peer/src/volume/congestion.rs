@@ -2,9 +2,9 @@
 //! goes Ahead and only marks them in the bitmap.
 //!
 //! ```text
-//!   Connected ─▶ Ahead ── all that was sent is on the peer's disk, and a pause is over ─▶ SyncSource ─▶ Connected
-//!                  ▲                                                                          │
-//!                  └───────────────────────── congested again: the next pause is longer ◀────┘
+//!   Connected ─▶ Ahead ── all sent data is on the peer's disk, and the backoff has expired ─▶ SyncSource ─▶ Connected
+//!                  ▲                                                                              │
+//!                  └───────────────────────── congested again: the next backoff is longer ◀───────┘
 //! ```
 //!
 //! Without this backoff, a link that stays too slow would start a resync every second and never finish one.

@@ -2,8 +2,8 @@
 //! storage.
 //!
 //! ```text
-//!   primary ─▶ secondary: all that was answered is durable ─▶ its bits are on the medium ─▶ the superblock says "secondary"
-//!   all blocks differ: the superblock says so ─▶ all bits are set ─▶ they are on the medium ─▶ it says so no more
+//!   primary ─▶ secondary: completed writes are durable ─▶ their bits are on stable storage ─▶ the superblock says "secondary"
+//!   all blocks differ: set the superblock's flag ─▶ set all bits ─▶ the bits are on stable storage ─▶ clear the flag
 //! ```
 //!
 //! If a superblock says "primary", the activity log is applied before the disk is used again, which covers what the primary wrote

@@ -1,8 +1,8 @@
 //! Loss of a disk while the nodes are connected. Writes to it that no flush covered may be lost.
 //!
 //! ```text
-//!   disk goes ─▶ STATE ─▶ a question behind it ─────────────────────▶ BARRIER_ACK of what was open then
-//!                 └─▶ peer: marks what is not durable there ─▶ answer ─┘
+//!   disk lost ─▶ STATE ─▶ a probe read follows it ───────────────────────▶ BARRIER_ACK of the epochs that were open then
+//!                  └─▶ peer: marks non-durable writes ─▶ reply ────────┘
 //! ```
 //!
 //! Barrier acknowledgements travel on the other socket. If one overtook the STATE packet, it would claim that the blocks are

@@ -1,8 +1,8 @@
 //! One volume of a resource: the local disk, what the peer reports about its disk, and all requests in flight between them.
 //!
 //! ```text
-//!  user's write ─▶ generation ─▶ activity log ─▶ range ─▶ disk and peer ─▶ answered ─▶ trail ─▶ log
-//!  peer's write ───────────────────────────────▶ range ─▶ epoch ─▶ disk ─▶ acknowledged
+//!  local write ─▶ generation ─▶ activity log ─▶ range ─▶ disk and peer ─▶ completed ─▶ trail (unflushed writes) ─▶ log
+//!  peer write ────────────────────────────────▶ range ─▶ epoch ─▶ disk ─▶ acknowledged
 //! ```
 //!
 //! Invariants, each checked by a simulation and broken by a mutation:

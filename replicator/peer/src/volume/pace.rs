@@ -2,8 +2,8 @@
 //! Otherwise, it keeps so little that applications hardly wait.
 //!
 //! ```text
-//!   nobody else:  ▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮   a full window all the time
-//!   users:        ▮▮····▮▮····▮▮····▮▮··   one window, answered to the end, and then nothing for longer than that took
+//!   idle:  ▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮▮   the window is always full
+//!   busy:  ▮▮····▮▮····▮▮····▮▮··   one window until its last reply, then a pause that is longer than the window took
 //! ```
 //!
 //! Queueing anywhere on the path shows up as reply latency. The first request of a window, sent while nothing is in flight,

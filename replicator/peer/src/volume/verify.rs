@@ -1,8 +1,8 @@
 //! Online verify: compares the blocks of both disks by their digests while the device is in use.
 //!
 //! ```text
-//!   this node began it:  asked ─▶ digest ─▶ read ─▶ compared ─▶ OV_RESULT
-//!   the peer did:                  read ─▶ OV_REPLY ─────────▶ range given back
+//!   started by this node:  requested ─▶ digest ─▶ read ─▶ compared ─▶ OV_RESULT
+//!   started by the peer:                read ─▶ OV_REPLY ─────────▶ range released
 //! ```
 //!
 //! Writes to these blocks wait from the read on the other node until the result, so a reported difference is never transient.

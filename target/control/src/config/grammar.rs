@@ -3,10 +3,10 @@
 //! ```text
 //! line     = end | begin | option
 //! end      = "</" kind ">"
-//! begin    = "<" kind [blanks name] ["/"] ">"        with "/" the block has no inside
+//! begin    = "<" kind [blanks name] ["/"] ">"        with "/", the block is empty
 //! option   = name [blanks] ["="] [blanks] value
-//! include  = "include" blanks path                   in any letter case
-//! quoted   = a quote, anything but that quote unless a backslash stands before it, the same quote
+//! include  = "include" blanks path                   case-insensitive
+//! quoted   = a quote, any characters (that quote only if escaped with a backslash), the same quote
 //! ```
 //!
 //! If a rule does not match, the next one is tried ([`Err::Error`]). Once the start of a rule has matched, no other rule can

@@ -1,8 +1,8 @@
 //! targets.conf: the configuration file of tgt-admin.
 //!
 //! ```text
-//!   source: files, includes, comments ──▶ lines with their place ──▶ tree: blocks and options ──▶ model: targets
-//!                          each line by the rules of grammar ◀───────────────┘
+//!   source: files, includes, comments ──▶ lines with locations ──▶ tree: blocks and options ──▶ model: targets
+//!                          grammar: parses each line ◀─────────────────────┘
 //! ```
 //!
 //! The syntax is Apache's, as Config::General parses it for tgt-admin:

@@ -46,7 +46,7 @@ pub enum Mode {
 
 /// The operation that a request performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs)] // tgtadm's words
+#[allow(missing_docs)] // the names are tgtadm's
 pub enum Op {
     New,
     Delete,

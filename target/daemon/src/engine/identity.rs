@@ -2,9 +2,9 @@
 //! (persistent reservations and an unfinished sanitize operation).
 //!
 //! ```text
-//!   one disk, one identity, two targets ──▶ two paths to one disk: its reservations hold on both
-//!   one disk, two identities            ──▶ two disks to initiators; atomic writes exclude each other all the same
-//!   one identity, two disks             ──▶ an error of the administrator's: each has a file of its own
+//!   one disk, one identity, two targets ──▶ two paths to one disk: its reservations apply to both
+//!   one disk, two identities            ──▶ initiators see two disks; atomic writes still exclude each other
+//!   one identity, two disks             ──▶ a configuration error: each disk has its own state file
 //! ```
 //!
 //! A state file belongs to the disk that backed the LUN when the file was written. If a different disk appears at the same path,

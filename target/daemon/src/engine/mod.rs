@@ -1,9 +1,9 @@
 //! The engine: reactor threads that run sessions and execute SCSI tasks on block devices.
 //!
 //! ```text
-//!  control thread ── Backend ──▶ Mail ──▶ ┌ Worker 0 ┐ ┌ Worker 1 ┐ ...   one a core
+//!  control thread ── Backend ──▶ Mail ──▶ ┌ Worker 0 ┐ ┌ Worker 1 ┐ ...   one per core
 //!        ▲                                │ Ring     │ │          │
-//!        └─────────── answers ◀───────────│ Machine  │◀┼── Mail ──┤  task management, moved connections
+//!        └─────────── replies ◀───────────│ Machine  │◀┼── Mail ──┤  task management, moved connections
 //!                                         │ tasks    │ │          │
 //!                                         └──────────┘ └──────────┘
 //! ```

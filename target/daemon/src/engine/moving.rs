@@ -1,8 +1,8 @@
 //! Moves a session to another worker.
 //!
 //! ```text
-//!   chosen ── a receive ends, no data are expected ──▶ not read ── its commands and sends have ended ──▶ Mail::Session
-//!      └────────────── too late: it stays ◀───────────────┘
+//!   chosen ── a receive ends, no data is expected ──▶ receives paused ── its commands and sends have finished ──▶ Mail::Session
+//!      └────────────── timeout: the session stays ◀───────────┘
 //! ```
 //!
 //! A broadcast to all workers (a fence, a reset, a LUN removal) must find each session on one of them. Broadcasts are posted

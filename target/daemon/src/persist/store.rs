@@ -1,9 +1,9 @@
 //! The files that store one daemon's configuration.
 //!
 //! ```text
-//! tgtd.0.json       everything, at some moment            tgtd.0.changes   crc32c 5b9a1c0e     the state that they follow
+//! tgtd.0.json       the full state at some point          tgtd.0.changes   crc32c 5b9a1c0e     identifies the base state
 //!                                                                          {"version":1,...}   one change
-//!                                                                          crc32c 04fe1d22     what proves it
+//!                                                                          crc32c 04fe1d22     the change's checksum
 //! ```
 //!
 //! Each change is appended to the change log (the second file) and synced, so its cost is proportional to its size. When the log

@@ -135,7 +135,7 @@ mod tests {
             &[0, 9, 1, 0, 1, 2, 3, 4],                         // past the end
             &[0xff, 0xff, 1, 0],                               // far past the end
             &[0, 5, 3, 0, 1, 2, 3, 4],                         // unknown type
-            &[0, 4, 2, 0, 1, 2, 3, 4],                         // bidi of a wrong length
+            &[0, 4, 2, 0, 1, 2, 3, 4],                         // bidi with a wrong length
             &[0, 5, 2, 0, 0, 0, 0, 1, 0, 5, 2, 0, 0, 0, 0, 1], // two of them
             &[0, 5, 1, 0, 1, 2, 3, 4, 0, 5, 1, 0, 1, 2, 3, 4],
             &[0, 5, 2, 0, 0, 0, 0, 1, 0, 0],

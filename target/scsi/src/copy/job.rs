@@ -1,10 +1,11 @@
 //! Runs a copy: segment by segment, piece by piece, one operation at a time.
 //!
 //! ```text
-//!   next ──────────────────────────▶ source held shared ──▶ read ──▶ source let go
-//!     ▲                                                              │
-//!     │          block only partly written: destination held         ▼
-//!     └── wrote ◀── write ◀── read it, put the piece in ◀── exclusively, else shared
+//!   next ──────────────────────────▶ lock source (shared) ──▶ read ──▶ unlock source
+//!     ▲                                                                      │
+//!     │                                                                      ▼
+//!     └── wrote ◀── write ◀── partial block: read, merge the piece ◀── lock destination (exclusive for a partial block,
+//!                                                                                        otherwise shared)
 //! ```
 //!
 //! A copy locks a range in only one LUN at a time, so two copies in opposite directions cannot deadlock. If a segment's source

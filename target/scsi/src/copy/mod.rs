@@ -1,8 +1,8 @@
 //! Third-party copy (SPC-4 5.16): EXTENDED COPY(LID1), RECEIVE COPY RESULTS, and the vital product data that describe them.
 //!
 //! ```text
-//!  parameter list ──▶ [`list`]: checked, units resolved ──▶ [`job`]: piece by piece: read, write ──▶ status
-//!                                                                   └──▶ [`results`]: what RECEIVE COPY RESULTS tells
+//!  parameter list ──▶ [`list`]: checked, LUNs resolved ──▶ [`job`]: piece by piece: read, write ──▶ status
+//!                                                                  └──▶ [`results`]: what RECEIVE COPY RESULTS reports
 //! ```
 //!
 //! The LUN is its own copy manager. Sources and destinations are the target's disks that the same nexus may use, named by the

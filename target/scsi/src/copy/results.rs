@@ -156,7 +156,7 @@ pub(super) fn data(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
 pub(super) fn operating_parameters(call: &mut Call<'_>) -> Result<Outcome, Refusal> {
     let mut b = Builder::default();
     b.u32(0);
-    b.u8(0x01); // SNLID: a list without an identifier is possible
+    b.u8(0x01); // SNLID: lists without an identifier are supported
     b.zeroes(3);
     b.u16(CSCDS_MAX as u16);
     b.u16(SEGMENTS_MAX as u16);

@@ -81,8 +81,8 @@ pub const RULES: &[Rule] = &[
     rule(0x0a, Any, NEVER),                           // WRITE(6)
     rule(0x12, Any, ALWAYS),                          // INQUIRY
     rule(0x15, Any, NEVER),                           // MODE SELECT(6)
-    rule(0x16, Any, ALWAYS),                          // RESERVE(6): judged by the machine
-    rule(0x17, Any, ALWAYS),                          // RELEASE(6): judged by the machine
+    rule(0x16, Any, ALWAYS),                          // RESERVE(6): checked by the state machine
+    rule(0x17, Any, ALWAYS),                          // RELEASE(6): checked by the state machine
     rule(0x1a, Any, READS),                           // MODE SENSE(6)
     rule(0x1b, Starts, ALWAYS),                       // START STOP UNIT, start
     rule(0x1b, Any, NEVER),                           // START STOP UNIT, anything else
@@ -108,11 +108,11 @@ pub const RULES: &[Rule] = &[
     rule(0x4c, Any, NEVER),                           // LOG SELECT
     rule(0x4d, Any, ALWAYS),                          // LOG SENSE
     rule(0x55, Any, NEVER),                           // MODE SELECT(10)
-    rule(0x56, Any, ALWAYS),                          // RESERVE(10): judged by the machine
-    rule(0x57, Any, ALWAYS),                          // RELEASE(10): judged by the machine
+    rule(0x56, Any, ALWAYS),                          // RESERVE(10): checked by the state machine
+    rule(0x57, Any, ALWAYS),                          // RELEASE(10): checked by the state machine
     rule(0x5a, Any, READS),                           // MODE SENSE(10)
-    rule(0x5e, Any, ALWAYS),                          // PERSISTENT RESERVE IN: judged by the machine
-    rule(0x5f, Any, ALWAYS),                          // PERSISTENT RESERVE OUT: judged by the machine
+    rule(0x5e, Any, ALWAYS),                          // PERSISTENT RESERVE IN: checked by the state machine
+    rule(0x5f, Any, ALWAYS),                          // PERSISTENT RESERVE OUT: checked by the state machine
     rule(0x7f, Variable(0x0009), READS),              // READ(32)
     rule(0x7f, Variable(0x000a), READS),              // VERIFY(32)
     rule(0x7f, Any, NEVER),                           // WRITE(32), WRITE SAME(32), ORWRITE(32) ...

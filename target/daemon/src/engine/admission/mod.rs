@@ -1,8 +1,8 @@
 //! Admission: how this target fences a cluster node, so that none of the node's I/O reaches a backing store.
 //!
 //! ```text
-//!   close ─▶ logins are refused ─┬─▶ the refusal is durable ──────────────┐
-//!                                └─▶ sessions are cut on every thread ─▶ their commands have ended ─▶ Ok
+//!   close ─▶ logins are refused ─┬─▶ the refusal is durable ───────────────────────┐
+//!                                └─▶ sessions are dropped on every thread ─▶ their commands have ended ─▶ Ok
 //! ```
 //!
 //! A node names its incarnation ([`Life`]) in its logins. A fenced incarnation is refused forever, but later incarnations of the
