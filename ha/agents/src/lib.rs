@@ -1,7 +1,7 @@
 //! Resource agents, which start, monitor and stop one resource on this node.
 //!
 //! ```text
-//!   Call ─▶ its resource's turn ─▶ a thread ─┬─▶ built in: those of the daemon's parts, address, volume group
+//!   Call ─▶ its resource's lock ─▶ a thread ─┬─▶ built-in agents: the daemon's subsystems, address, volume group
 //!                                            └─▶ a program: OCF, LSB, systemctl, rgmanager's scripts, `plinth ocf-filesystem`
 //! ```
 //!

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! a slot's block   0        512                2304               4096
-//!                  │ status │ a memory         │ another          │
+//!                  │ status │ first record     │ second record    │
 //! ```
 //!
 //! A block write may be torn between sectors. Each slot therefore holds two records ("memories"), and a new record overwrites the

@@ -3,7 +3,7 @@
 //! ```text
 //! 0                 block               2 block                     17 block      18 block
 //! │ header          │ slot of node 1    │ slot of node 2    │ ...   │ (unused)    │
-//! └─ shared header (32 bytes) + data ; block = max(4096, sector); what is written at a time is one sector
+//! └─ shared header (32 bytes) + data; block = max(4096, sector); each write is one sector
 //! ```
 //!
 //! The shared header is little-endian and has two CRC-32 checksums: one of the header itself, with that field zeroed, and one of

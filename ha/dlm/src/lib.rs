@@ -2,11 +2,11 @@
 //! the kernel's DLM. Mastering, recovery and deadlock detection form a state machine without I/O.
 //!
 //! ```text
-//!                     Lockspace::lock, convert, unlock ──▶ Reply::Done at once, or Event::Done later
+//!                     Lockspace::lock, convert, unlock ──▶ Reply::Done immediately, or Event::Done later
 //!                                     │ master?
-//!                     this node ◀─────┴─────▶ another one: Message, many in one frame ──▶ its Lockspace ──▶ Done, Blocks
+//!                     this node ◀─────┴─────▶ another node: Message, batched in frames ──▶ its Lockspace ──▶ Done, Blocks
 //!
-//!   ha_node's group ─ News ─▶ handle_news: who is master of what, alike on all        poll_word ─▶ the same group
+//!   ha_node's group ─ News ─▶ handle_news: assigns masters, identically on all nodes        poll_word ─▶ the same group
 //! ```
 //!
 //! [`Lockspace`] is one lockspace on one node, and [`Dlm`] holds all of a node's lockspaces. `core` has the tables and rules of

@@ -1,10 +1,10 @@
 //! Runs a [`Node`] on a real host, with UDP sockets, a state file that survives crashes, and fence agents.
 //!
 //! ```text
-//!   others ◀─UDP─▶ ┌ "cluster" thread ┐ ◀─ask── control operations
-//!                  │ Node, Report     │ ──write─▶ "cluster-store" thread ─▶ /var/lib/plinth/cluster/state
-//!                  │                  │ ──write─▶ "cluster-conf" thread: names, cluster.conf and what is beside it
-//!                  └──────────────────┘ ──run──▶ a thread for each fence agent
+//!   peers ◀─UDP─▶ ┌ "cluster" thread ┐ ◀─request─ control operations
+//!                 │ Node, Report     │ ──write──▶ "cluster-store" thread ─▶ /var/lib/plinth/cluster/state
+//!                 │                  │ ──write──▶ "cluster-conf" thread: names, cluster.conf and the files alongside it
+//!                 └──────────────────┘ ──run────▶ a thread for each fence agent
 //! ```
 //!
 //! One thread owns the node and sleeps in poll(2) until a datagram, a request or a deadline arrives. To send heartbeats on time,

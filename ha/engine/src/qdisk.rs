@@ -1,9 +1,9 @@
 //! Drives the quorum disk for a running node.
 //!
 //! ```text
-//!  "cluster" thread ──side, memory──▶ "qdisk" thread: ha_quorum::disk ──orders──▶ "qdisk-io" ──▶ the disk
-//!         ▲                              │   ▲ scores
-//!         └── holds until, let go ───────┘   └── a thread for each heuristic
+//!  "cluster" thread ──partition, stored state──▶ "qdisk" thread: ha_quorum::disk ──requests──▶ "qdisk-io" ──▶ the disk
+//!         ▲                                         │   ▲ scores
+//!         └── lease expiry time, release ───────────┘   └── a thread for each heuristic
 //! ```
 //!
 //! Only the I/O thread waits for the disk. If the disk hangs, the state machine still notices when its lease expires.

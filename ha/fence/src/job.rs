@@ -4,11 +4,11 @@
 //! ```text
 //!   Pause(PostFail) ──▶ Ready ◀──▶ Pause(Delay)
 //!                        │  ▲
-//!                  ask   ▼  │ it worked: next device ───▶ Over
+//!                request ▼  │ success: next device ───▶ Over
 //!                       Asked
-//!                        │ it failed, or said nothing in time: next method, first device
+//!                        │ failure or timeout: next method, first device
 //!                        ▼
-//!                  Pause(Retry) ──▶ all anew
+//!                  Pause(Retry) ──▶ start over
 //! ```
 
 use std::time::Duration;

@@ -3,12 +3,12 @@
 //! devices.
 //!
 //! ```text
-//!              hello                  let in by its devices
-//!   (fresh) ─────────▶ member ──────────────────────────────▶ usable ──said that it leaves──▶ (nothing to fear)
-//!                        │                                       │
-//!                        │ lost                                  │ lost, or back in another life, or fence_node
-//!                        ▼                                       ▼
-//!                 (nothing to fear)                            victim ──a method, a person, or its return──▶ Fenced
+//!            Hello             unfenced by its devices
+//!   (new) ─────────▶ member ─────────────────────────────▶ usable ──announces that it is leaving──▶ (no fencing needed)
+//!                      │                                     │
+//!                      │ fails                               │ fails, rejoins as a new incarnation, or fence_node
+//!                      ▼                                     ▼
+//!             (no fencing needed)                          victim ──a method, an operator, or its return──▶ Fenced
 //! ```
 //!
 //! All members keep the same state, which changes only through broadcasts ([`state`]). They therefore agree on who fences whom,

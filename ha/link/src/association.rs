@@ -1,9 +1,9 @@
 //! An association: the keys, paths and two streams between one incarnation of this node and one of a peer.
 //!
 //! ```text
-//!   Outgoing ─▶ segment ─┐                              ┌─▶ Path: what was heard, round trip
+//!   Outgoing ─▶ segment ─┐                              ┌─▶ Path: what was received, round-trip time
 //!                        ├─▶ body ─▶ Keys ─▶ datagram   │
-//!   Incoming ─▶ there ───┘                 ─▶ Replay ─▶ Keys ─▶ body ─▶ there ─▶ Outgoing
+//!   Incoming ─▶ ack ─────┘                 ─▶ Replay ─▶ Keys ─▶ body ─▶ ack ─▶ Outgoing
 //!                                                            └─▶ segment ─▶ Incoming ─▶ messages
 //! ```
 //!

@@ -2,8 +2,8 @@
 //! sans-IO: it consumes and produces datagrams.
 //!
 //! ```text
-//!   send(peer, message) ─▶ numbered, cut to datagrams ─▶ sealed ─▶ poll_datagram ─▶ UDP, on the best path
-//!   handle_datagram ─▶ opened, replays dropped ─▶ acknowledged, put in order ─▶ Event::Message
+//!   send(peer, message) ─▶ number, split into datagrams ─▶ encrypt ─▶ poll_datagram ─▶ UDP, on the best path
+//!   handle_datagram ─▶ decrypt, drop replays ─▶ acknowledge, put in order ─▶ Event::Message
 //! ```
 //!
 //! Each pair of node incarnations has one *association*. It begins with a handshake that proves knowledge of the cluster key. It

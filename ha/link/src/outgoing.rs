@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   bytes:     |------- sent, not all acknowledged -------|---- not sent ----|
-//!   segments:   flying  arrived  lost  flying  flying
+//!   segments:   Flying  Arrived  Lost  Flying  Flying
 //! ```
 //!
 //! A small message is sent immediately as its own segment. Data that queues while the window is closed is coalesced into full

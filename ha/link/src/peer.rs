@@ -5,13 +5,13 @@
 //! nonce.
 //!
 //! ```text
-//!   lower id                                  higher id
-//!     │ ◀──────────── Knock ──────────────────── │   it has no association (a hint: call)
+//!   lower ID                                  higher ID
+//!     │ ◀──────────── Knock ──────────────────── │   it has no association (a hint to send Call)
 //!     │ ───────────── Call (nonce) ────────────▶ │
-//!     │ ◀─ Ready (nonce, token, association) ─── │   which association it holds, if any
-//!     │ ── Begin (token, Noise) ───────────────▶ │   candidate
+//!     │ ◀─ Ready (nonce, token, association) ─── │   its current association, if any
+//!     │ ── Begin (token, Noise) ───────────────▶ │   candidate association
 //!     │ ◀─ Accept (token, Noise) ─────────────── │
-//!   Up│ ── a sealed datagram ──────────────────▶ │Up   the candidate replaces what was there
+//!   Up│ ── an encrypted datagram ──────────────▶ │Up   the candidate replaces any previous association
 //! ```
 //!
 //! Individual messages are not retransmitted. An initiator that gets no result starts again with a new call.

@@ -1,15 +1,15 @@
 //! The datagram format. All numbers are little-endian.
 //!
 //! ```text
-//! before there are keys:  kind 1 | from 4 | to 4 | fields | code 16        (the code proves the cluster's key)
-//!   Knock   "I have no association with you"                               higher id to lower
-//!   Call    nonce 8                                                        lower id to higher
+//! handshake:              kind 1 | from 4 | to 4 | fields | code 16        (the code authenticates with the cluster key)
+//!   Knock   "I have no association with you"                               higher ID to lower
+//!   Call    nonce 8                                                        lower ID to higher
 //!   Ready   nonce 8 | token 8 | association 8                              higher to lower
 //!   Begin   token 8 | Noise message 60                                     lower to higher
 //!   Accept  token 8 | Noise message 60                                     higher to lower
 //!   Outdated  latest incarnation 8                                         to a refused node; earlier releases ignore it
 //!
-//! with keys:              kind 1 | index 4 | number 8 | sealed body | tag 16
+//! with session keys:      kind 1 | index 4 | number 8 | encrypted body | tag 16
 //!   body    stamp 8 | echo 8 | held 4 | next 8 | flags 1 | reason 1 or words 8 each | sequence 8 | segment
 //! ```
 //!

@@ -2,10 +2,10 @@
 //! [`GROUP`].
 //!
 //! ```text
-//!            ┌──────────────── the group's one order ◀───────────────────────────────┐
-//!            ▼                                                                       │
-//!   agreed state, alike on all ─▶ on the oldest member: ha_services' plan ─▶ orders ─┤
-//!            └─▶ orders for this node ─▶ worker ─▶ agents ─▶ done, failed, found ────┘
+//!            ┌──────────────── the group's total order ◀───────────────────────────────────┐
+//!            ▼                                                                             │
+//!   agreed state, same on all nodes ─▶ on the oldest member: ha_services' plan ─▶ orders ──┤
+//!            └─▶ orders for this node ─▶ worker ─▶ agents ─▶ done, failed, probe results ──┘
 //! ```
 //!
 //! Only one node plans, so that releases with different placement rules can share a cluster. All nodes have the state and know

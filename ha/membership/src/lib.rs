@@ -2,10 +2,10 @@
 //! sans-IO. It relies on links (ha/link) on which messages between two node incarnations arrive once and in order, or not at all.
 //!
 //! ```text
-//!             a member is lost, somebody comes or leaves
+//!             a member fails, or a node joins or leaves
 //!   Operational ─────────────▶ Gather ──lowest node proposes──▶ Promised ──all promised──▶ Accepted ──all accepted──▶ Operational
-//!   (OPERATIONAL)            (GATHER) ◀── somebody did not ────  (COMMIT)                 (RECOVERY)
-//!                                          answer in time
+//!   (OPERATIONAL)            (GATHER) ◀── a node did not ──────  (COMMIT)                 (RECOVERY)
+//!                                         reply in time
 //! ```
 //!
 //! *Membership* follows from connectivity. Each node publishes the peers that it has links to, and all nodes compute the same

@@ -1,10 +1,10 @@
 //! A node's membership in named groups, on which the lock manager, services and replicas are built.
 //!
 //! ```text
-//!   Node::join ──▶ Members, Active ──▶ Node::send ──▶ Message: on every member at the same place of one order
+//!   Node::join ──▶ Members, Active ──▶ Node::send ──▶ Message: delivered to every member in the same total order
 //!                     │      │
 //!                     │      └── no quorum ──▶ Suspended ──▶ Active again, or Evicted ──▶ Node::released ──▶ Members, without state
-//!                     └── somebody is gone ──▶ Members ─ ─ ─ ─ ─▶ Harmless: what it had may be taken over
+//!                     └── a member departs ──▶ Members ─ ─ ─ ─ ─▶ Harmless: its resources may be taken over
 //! ```
 //!
 //! From the time they join, all members receive the same [`News::Members`], [`News::Harmless`] and [`News::Message`] events in

@@ -1,8 +1,8 @@
 //! A cluster node, which combines links, membership, quorum and fencing.
 //!
 //! ```text
-//!   datagrams ─▶ Links ─▶ Membership ◀─judges─ Quorum
-//!                              │ views, broadcasts   ▲ proven harmless
+//!   datagrams ─▶ Links ─▶ Membership ◀─verdict─ Quorum
+//!                              │ views, broadcasts   ▲ proof of fencing
 //!                              ▼                     │
 //!                            Fence ──runs devices────┘
 //! ```

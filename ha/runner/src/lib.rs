@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   the group ─▶ "services-news" ─▶ ┌ Manager, behind a mutex ┐ ◀─ control operations
-//!                                   └──────────┬──────────────┘ ◀─ a thread for each agent that runs
-//!                      "services": its acts ───┼─▶ "services-say" ─▶ the group
+//!                                   └──────────┬──────────────┘ ◀─ a thread for each running agent
+//!                   "services": its actions ───┼─▶ "services-say" ─▶ the group
 //!                                              ├─▶ "services-keep" ─▶ /var/lib/plinth/services/wishes
 //!                                              ├─▶ /run/plinth/services/running
 //!                                              └─▶ the log; "services-alert" ─▶ /etc/plinth/alerts.d

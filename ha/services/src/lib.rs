@@ -2,7 +2,7 @@
 //! [`Plan`].
 //!
 //! ```text
-//!   Rm, State ─▶ facts: what may run where ─▶ place: scores, service by service ─▶ settle: what lacks its order, what restarts
+//!   Rm, State ─▶ facts: what may run where ─▶ place: scores, service by service ─▶ settle: unmet order constraints, restarts
 //!                                               ▲                                    │
 //!                                               └────── until nothing changes ───────┴─▶ plan: a graph of actions, or explain
 //! ```

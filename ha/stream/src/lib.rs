@@ -2,10 +2,10 @@
 //! crate is sans-IO: it consumes and produces bytes.
 //!
 //! ```text
-//!   caller                                         the node that is called
-//!     │ ── Call: version, Noise (who calls) ────────▶ │   the key is right, and so is the node: it may be a replay
-//!     │ ◀──────────── Answer: Noise (who answers) ─── │
-//!     │ ── records ─────────────────────────────────▶ │   the first one proves that the caller is there now
+//!   initiator                                       responder
+//!     │ ── Call: version, Noise (identity) ─────────▶ │   the key and the node are correct, but this may be a replay
+//!     │ ◀─────────────── Answer: Noise (identity) ─── │
+//!     │ ── records ─────────────────────────────────▶ │   the first record proves that the initiator is live
 //!     │ ◀────────────────────────────────── records ─ │
 //! ```
 //!

@@ -2,10 +2,10 @@
 //!
 //! ```text
 //!   client                                     server
-//!     ── "PLW1", the cluster's name, Noise 1 ──▶   finds the key of that name
-//!     ◀────────────── Noise 2 ─────────────────    (or one byte: why not)
-//!     ─────────────── request ─────────────────▶   from here on sealed with keys that both ends made just now
-//!     ◀─────────────── answer ──────────────────
+//!     ── "PLW1", cluster name, Noise 1 ────────▶   looks up that cluster's key
+//!     ◀────────────── Noise 2 ─────────────────    (or one byte: the reason for refusal)
+//!     ─────────────── request ─────────────────▶   encrypted from here on, with the new session keys
+//!     ◀─────────────── reply ───────────────────
 //! ```
 //!
 //! The handshake is `Noise_NNpsk0` (ha/link). Its first message proves the key but may be a replay, so it causes only a handshake

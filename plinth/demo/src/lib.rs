@@ -1,10 +1,10 @@
 //! `plinth demo`: runs a target with a disk, or a whole SAN, on one host without any configuration.
 //!
 //! ```text
-//!   plan ─┬─▶ script: for real machines
-//!         └─▶ cluster: the process in the foreground ─▶ room ─▶ machines, each with its init, on a switch
+//!   plan ─┬─▶ script: for real hosts
+//!         └─▶ cluster: the foreground process ─▶ `room` ─▶ demo machines, each with its own init, on a switch
 //!                 ▲ control socket
-//!   verbs, status, load
+//!   `verbs`, `status`, `load`
 //! ```
 //!
 //! Invariant: the kernel objects that the demo creates are unnamed, and exist only while a pipe from the demo process is open.

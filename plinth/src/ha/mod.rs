@@ -1,7 +1,7 @@
 //! `plinth ha init`: sets up a target on two hosts, so that it survives the failure of either.
 //!
 //! ```text
-//!   look at each machine ─▶ plan: what is missing, or why not ─▶ steps: files and plain commands, here and by ssh
+//!   inspect each host ─▶ plan: what is missing, or a reason to refuse ─▶ steps: files and plain commands, locally and over ssh
 //! ```
 
 mod facts;

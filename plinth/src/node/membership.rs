@@ -1,9 +1,9 @@
 //! Tracks the incarnation that new sessions present to the storage, and the actions that must follow when it ends.
 //!
 //! ```text
-//!                   ┌───────────── in the cluster (again): automatic sessions log in ─────────────┐
-//!                   ▼                                                                             │
-//!   started ─▶  present  ──evicted, or refused by the storage──▶  over  ──sessions end, mounts get errors──▶ given up
+//!                   ┌───────────── joins or rejoins the cluster: automatic sessions log in ─────────────┐
+//!                   ▼                                                                                   │
+//!   started ─▶  present  ──evicted, or rejected by the storage──▶  ended  ──sessions end, mounts get errors──▶ released
 //! ```
 //!
 //! The incarnation is changed on the cluster thread, which must not block. A separate thread performs the [`Action`]s.

@@ -1,13 +1,13 @@
 //! `plinthd`, the node daemon. It runs every subsystem that this host's configuration requires, in one process.
 //!
 //! ```text
-//!   commands ── control socket ──▶ Control ─▶ Parts ─┬─ attachments   block devices of the machine
-//!   tgtadm ──── its own socket ──▶ target            ├─ target        LUNs on files and devices of the registry
-//!   signals ──▶ Ending                               ├─ initiator     sessions, and what comes up with the node
-//!                                                    ├─ cluster       the node's part in one
-//!                                                    └─ witness       what it does for other clusters
+//!   commands ── control socket ──▶ Control ─▶ Parts ─┬─ attachments   the host's block devices
+//!   tgtadm ──── its own socket ──▶ target            ├─ target        LUNs backed by files and registry devices
+//!   signals ──▶ Ending                               ├─ initiator     sessions, and what starts with the node
+//!                                                    ├─ cluster       the node's cluster membership
+//!                                                    └─ witness       the witness service for other clusters
 //!                                                         │
-//!                                                      Context: root, registry, ring thread, what parts offer each other
+//!                                                      Context: root, registry, ring thread, state that subsystems publish
 //! ```
 //!
 //! Each subsystem (`Part`) has an entry in the list in parts.rs, and a file or directory next to that file. Subsystems reach each

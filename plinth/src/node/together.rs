@@ -3,7 +3,7 @@
 //! ```text
 //!   volumes ── Others ──▶ ┌ "volumes-cluster" ┐ ◀─ News, ─▶ messages: the cluster's group "volumes"
 //!      ▲                  │  Everywhere       │
-//!      │                  └───────────────────┘ ─ tasks of other nodes ─▶ two threads: one that has volumes wait, and one for the rest
+//!      │                  └───────────────────┘ ─ other nodes' tasks ─▶ two threads: one suspends volumes, one does the rest
 //!      └──────────────────────────────────────────────────────────────────┘
 //! ```
 //!

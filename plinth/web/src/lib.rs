@@ -1,9 +1,9 @@
 //! The web UI for monitoring and managing a SAN: its server, which runs in the node daemon, and `plinth web`.
 //!
 //! ```text
-//!   browser ─▶ http ─▶ guard ─▶ routes ─▶ overview ◀─ report ◀─ Station ◀─ lookouts ─▶ the control socket
+//!   browser ─▶ http ─▶ guard ─▶ routes ─▶ overview ◀─ report ◀─ Station ◀─ pollers ─▶ the control socket
 //!                                 │           ▲                   │ history, timeline
-//!                                 │           └─ peers ◀─ channel ─▶ other machines: their reports
+//!                                 │           └─ peers ◀─ channel ─▶ other hosts: their reports
 //!                                 └─▶ explain, actions ─▶ the commands that an admin would type
 //! ```
 //!

@@ -4,10 +4,10 @@
 //! There are four kinds of simulation. The first has real targets and a checking initiator:
 //!
 //! ```text
-//!   Initiator ─┐                            ┌─ session Machine ── scsi Task ── LogicalUnit
-//!   Initiator ─┼─ Net: pieces, delays, cuts ─┤ Target (the glue that an engine is)   │
-//!   Initiator ─┘                            └──────────────── FaultDevice: cache, tears, stalls, errors
-//!         └─ judged by: Oracle (data), Reservations (who may write), the initiator's own protocol checks
+//!   Initiator ─┐                                        ┌─ session Machine ── scsi Task ── LogicalUnit
+//!   Initiator ─┼─ Net: fragments, delays, disconnects ──┤ Target (plays the role of the engine)  │
+//!   Initiator ─┘                                        └──────────────── FaultDevice: cache, torn writes, stalls, errors
+//!         └─ checked by: Oracle (data), Reservations (write access), the initiator's own protocol checks
 //! ```
 //!
 //! The second puts a real initiator host in front of the targets, with sessions, disks, multiple paths and block requests

@@ -1,10 +1,10 @@
 //! Rebuilds shards on a new master, or on the same master after messages were lost.
 //!
 //! ```text
-//!   news: master lost │ families moved │ messages lost
+//!   event: master failed │ shards moved │ messages lost
 //!            ▼
-//!   each member: Lock, Lock, ... Told ─▶ new master: queues as they were ─▶ settle, grant
-//!                                              │ waits for each member's Told, and for the fencing of who cannot say it
+//!   each member: Lock, Lock, ... Told ─▶ new master: restores the queues ─▶ settle, grant
+//!                                              │ waits for each member's Told, and until nodes that cannot send it are fenced
 //! ```
 //!
 //! A shard's master is agreed state. It changes only through group events, at the same position in the group's order on all

@@ -1,9 +1,9 @@
 //! The witness server: one non-blocking thread, and a worker thread for each request that may be slow.
 //!
 //! ```text
-//!   callers ◀─TCP─▶ ┌ "witness" thread ┐ ──fence, write──▶ a thread for each
-//!                   │ poll, Callers     │ ◀───answer────────┘
-//!                   └───────────────────┘
+//!   clients ◀─TCP─▶ ┌ "witness" thread ┐ ──fence, write──▶ a thread per request
+//!                   │ poll, Callers    │ ◀───result────────┘
+//!                   └──────────────────┘
 //! ```
 //!
 //! A client without a key gets a connection for a few seconds, and at most a handshake. The number of unauthenticated connections

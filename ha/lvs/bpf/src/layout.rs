@@ -26,7 +26,7 @@ pub(crate) const NOBODY: u32 = 0xffff;
 ///
 /// ```text
 ///   63                      24 23           8 7     4 3     0
-///   │ when it expires, in ms  │ server's row │ flags │ state │
+///   │ expiry time, in ms      │ server's row │ flags │ state │
 /// ```
 pub(crate) mod word {
     /// The record is a [`super::Reply`], not a connection.

@@ -1,9 +1,9 @@
 //! Computes the desired table from files, health checks and manual changes, and reconciles a [`Plane`] with it.
 //!
 //! ```text
-//!   files ─┐
-//!   hand  ─┼─▶ what each service should be ─▶ the difference to what the plane has ─▶ Plane
-//!   checks ┘            └─▶ effects: log lines, scripts, iSCSI sessions to be asked away
+//!   files ──────────┐
+//!   manual changes ─┼─▶ desired state of each service ─▶ difference from the plane's state ─▶ Plane
+//!   health checks ──┘            └─▶ effects: log lines, scripts, logout requests to iSCSI sessions
 //! ```
 //!
 //! - A manual change (`hand`) overrides a file until that file changes. The exception is a deleted service, which returns at any

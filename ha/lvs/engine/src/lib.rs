@@ -3,7 +3,7 @@
 //! ```text
 //!   /etc/plinth/lvs ─▶ lvs_conf ─┬─▶ lvs_checks ─┐
 //!                                │    ipvsadm ───┼─▶ lvs_director ─▶ data path ◀─▶ lvs_handover ◀─▶ other directors
-//!                                └─▶ lvs_router ◀──────── may it take the address? ────┘
+//!                                └─▶ lvs_router ◀────── ready to take the address? ────┘
 //! ```
 //!
 //! The director starts no thread and creates no kernel state until it has a service or a virtual router. Its kernel state

@@ -2,9 +2,9 @@
 //! store them.
 //!
 //! ```text
-//!   files, ipvsadm ─▶ director ─▶ Plane: the daemon's table │ maps of the kernel │ ip_vs
+//!   files, ipvsadm ─▶ director ─▶ Plane: the daemon's table │ kernel maps │ ip_vs
 //!                        ▲          │ ▲                  ▲
-//!                      checks       ▼ │ other directors  └─ Flows: packets that come to the daemon
+//!                      checks       ▼ │ other directors  └─ Flows: packets that reach the daemon
 //! ```
 
 pub mod api;

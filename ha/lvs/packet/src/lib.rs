@@ -1,8 +1,8 @@
 //! Parses packets and rewrites them for forwarding.
 //!
 //! ```text
-//!   packet ─▶ fragments are put together ─▶ Flows ─▶ NAT, client's address ─▶ TTL, MTU ─▶ cut ─▶ tunnel ─▶ Output
-//!                   └─ an ICMP error: the connection of what it quotes ─┘        └─ an ICMP error for the sender
+//!   packet ─▶ reassemble fragments ─▶ Flows ─▶ NAT, client's address ─▶ TTL, MTU ─▶ fragment ─▶ tunnel ─▶ Output
+//!               └─ ICMP error: the quoted packet's connection ─┘          └─ ICMP error to the sender
 //! ```
 //!
 //! As with ip_vs, the director counts as one hop for every forwarding method, and a datagram leaves in fragments no larger than

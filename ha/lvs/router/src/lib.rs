@@ -1,8 +1,8 @@
 //! The threads, sockets and address management for VRRP.
 //!
 //! ```text
-//!   wire: adverts, ARP, NA ─┐                          ┌─▶ holder: addresses with a lease, routes, macvlans
-//!   the kernel's link events ┼─▶ engine: one thread, ──┼─▶ wire: adverts, announcements
+//!   wire: adverts, ARP, NA ──┐                         ┌─▶ holder: addresses with a lease, routes, macvlans
+//!   kernel link events ──────┼─▶ engine: one thread, ──┼─▶ wire: adverts, announcements
 //!   trackers: a thread each ─┘   lvs_vrrp::Machine     └─▶ notifier: scripts in order, on other threads
 //! ```
 

@@ -3,7 +3,7 @@
 //! its third packet on.
 //!
 //! ```text
-//! datagram  0, sync id: u8, length: u16, count: u8, 1, 0 0, ENTRY.. (each filled up to four bytes)
+//! datagram  0, sync id: u8, length: u16, count: u8, 1, 0 0, ENTRY.. (each padded to a multiple of four bytes)
 //! ENTRY     IPv6: u8, protocol: u8, length: u16, flags: u32, state: u16, ports of client, service and server: 3 u16, mark: u32,
 //!           seconds: u32, addresses of client, service and server, options (kind: u8, length: u8, bytes)
 //! ```

@@ -2,13 +2,15 @@
 //!
 //! ```text
 //! all     "PL" 0 0, version: u8, sync id: u8, kind: u8, keyed: u8, sender: u64, receiver: u64, token: u64, echo: u64, BODY, SEAL
-//! status  (kind 1) counter: u64, entries: u64, next: u64, held: u128, flags: u8 (1 whole, 2 hears you, 4 leaves, 8 has old news for you)
-//! data    (kind 2) number: u64, age: u32, flags: u8 (1 the table is whole with this), RECORD..
-//! RECORD  flags: u8 (1 template, 2 adopted, 4 UDP, 8 IPv6, 16 the server has IPv6, 32 its service has port 0, 64 or a mark),
-//!         state: u8 (as ip_vs counts; 11 UDP), way: u8 (0 NAT, 1 route, 2 full NAT, 3 IPIP, 4 GRE, 5 with checksum, 6 GUE,
-//!         7 with checksum, 8 with a remote one), [GUE's port: u16], [mark: u32], milliseconds left: u32,
-//!         client, virtual address, server, [full NAT's source]: each 4 or 16 bytes and a port
-//! SEAL    of all before it. Keyed: 16 bytes of HMAC-SHA-256 under HMAC-SHA-256(key, "plinth lvs sync"). Else CRC-32C.
+//! status  (kind 1) counter: u64, entries: u64, next: u64, held: u128, flags: u8 (1 the table is complete,
+//!         2 the sender hears the receiver, 4 the sender is leaving, 8 the sender has a backlog for the receiver)
+//! data    (kind 2) number: u64, age: u32, flags: u8 (1 this datagram completes the table), RECORD..
+//! RECORD  flags: u8 (1 template, 2 adopted, 4 UDP, 8 IPv6, 16 IPv6 server, 32 service with port 0, 64 service with a mark),
+//!         state: u8 (numbered as in ip_vs; 11 UDP), forwarding method: u8 (0 NAT, 1 route, 2 full NAT, 3 IPIP, 4 GRE,
+//!         5 GRE with checksum, 6 GUE, 7 GUE with checksum, 8 GUE with remote checksum), [GUE port: u16], [mark: u32],
+//!         milliseconds left: u32, client, virtual address, server, [full NAT source]: each 4 or 16 bytes and a port
+//! SEAL    covers all preceding bytes. With a key: 16 bytes of HMAC-SHA-256 under HMAC-SHA-256(key, "plinth lvs sync").
+//!         Without a key: CRC-32C.
 //! ```
 //!
 //! ip_vs expects a datagram's length in the third and fourth bytes, so it drops these datagrams, and none of its own starts like

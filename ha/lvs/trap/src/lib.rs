@@ -1,9 +1,9 @@
 //! Moves the packets that the daemon forwards itself from the kernel's stack to the forwarder, and out again.
 //!
 //! ```text
-//!   input: first packets ──────────────┐ dup        mirred                ┌─▶ raw socket: to a server, to a client
-//!   prerouting: later ones, replies ───┼─────▶ lo ────▶ TAP ─▶ forwarder ─┤
-//!   output: clients and servers here ──┘                                  └─▶ TAP, mirred: in again by its own interface
+//!   input: first packets ───────────────┐ dup        mirred                ┌─▶ raw socket: to a server or a client
+//!   prerouting: later packets, replies ─┼─────▶ lo ────▶ TAP ─▶ forwarder ─┤
+//!   output: local clients and servers ──┘                                  └─▶ TAP, mirred: reinjected on its own interface
 //! ```
 //!
 //! Design notes:

@@ -4,7 +4,7 @@
 //! device, both values are written over the frame's MAC addresses:
 //!
 //! ```text
-//!   kind: 4 bits │ flags: 4 │ the interface that it came by: 24 │ mark: 32 │ 0: 32 │ Ethernet type: 16
+//!   kind: 4 bits │ flags: 4 │ ingress interface: 24 │ mark: 32 │ 0: 32 │ Ethernet type: 16
 //! ```
 
 /// The bits that hold the kind. A different layout must use a different kind.

@@ -1,9 +1,9 @@
 //! Keeps cluster.conf the same on all nodes, including changes at run time. This module is sans-IO.
 //!
 //! ```text
-//!   asked ─▶ offered to the group ─▶ every member checks it, resolves its names and stores it ─▶ yes
-//!                                                       all of them said yes: from here on it is valid for all
-//!   every member writes cluster.conf ◀──────────────────────────────┘        one no, or another view: for nobody
+//!   request ─▶ offered to the group ─▶ every member validates it, resolves its names and stores it ─▶ votes yes
+//!                                                       all voted yes: committed on all nodes from this point
+//!   every member writes cluster.conf ◀──────────────────────────────┘        any no vote, or a view change: valid nowhere
 //! ```
 //!
 //! Each decision is made at one point in the total order of quorate views, so all members decide alike. A node persists a text

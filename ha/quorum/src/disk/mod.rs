@@ -2,9 +2,9 @@
 //! sans-IO.
 //!
 //! ```text
-//!  Initializing ──score──▶ Running ──lowest candidate──▶ Running, bids ──others agree──▶ Master
-//!        ▲                    ▲                                │                            │
-//!        └───────score────────┴────────another one claims──────┴──────lets go, lease over───┘
+//!  Initializing ──score──▶ Running ──lowest candidate──▶ Running, bidding ──others agree──▶ Master
+//!        ▲                    ▲                                │                               │
+//!        └───────score────────┴────────another node claims─────┴─────release, lease expiry─────┘
 //! ```
 //!
 //! Only the master's partition has the disk's votes. There is never more than one master, even with delayed, torn or lost I/O and

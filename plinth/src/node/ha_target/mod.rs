@@ -1,9 +1,9 @@
 //! The resource agents that run inside the daemon: for a replica's role, a target and its LUNs.
 //!
 //! ```text
-//!   replica promoted ─▶ target, closed ─▶ units ─▶ the last one opens it ─▶ address ─▶ old sessions are reset
-//!                                                                                           ▲
-//!                  the node that had it: who was connected ── group "targets" ──────────────┘
+//!   replica promoted ─▶ target, closed ─▶ LUNs ─▶ the last LUN opens the target ─▶ address ─▶ old sessions are reset
+//!                                                                                                  ▲
+//!                          previous owner: its list of connections ── group "targets" ─────────────┘
 //! ```
 
 mod check;

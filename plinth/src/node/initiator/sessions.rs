@@ -1,8 +1,8 @@
 //! Manages the initiator's sessions, and attaches and detaches their disks.
 //!
 //! ```text
-//!   login ─▶ engine ─▶ disks in the registry ─▶ LUNs that missed them ─▶ attached, unless the record says no
-//!   logout ─▶ nobody may use a disk that loses its last path, unless forced ─▶ detached ─▶ engine
+//!   login ─▶ engine ─▶ disks in the registry ─▶ LUNs that were waiting for them ─▶ attached, unless the record disables it
+//!   logout ─▶ disks that lose their last path must be unused, unless forced ─▶ detached ─▶ engine
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,7 +2,7 @@
 //! users.
 //!
 //! ```text
-//!   cluster ─ News ─▶ ┌ "replica-cluster" ┐ ─ Word ─▶ replicator ─▶ the device's door
+//!   cluster ─ News ─▶ ┌ "replica-cluster" ┐ ─ Word ─▶ replicator ─▶ the device's I/O gate
 //!                     │  Referee          │ ◀─ Happened ──┘
 //!                     └───────────────────┘ ─▶ "replica-users": the target and attachments
 //! ```

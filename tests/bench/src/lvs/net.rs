@@ -5,7 +5,7 @@
 //!   client ─▶ relay ─▶ out ─── front  director  back ─── in ◀─ relay ◀─ servers
 //!      ▲                                  │ sync                           │
 //!      │                                 peer                              │
-//!      └─────────────────── replies that pass no director ─────────────────┘
+//!      └───────────────── replies that bypass the director ────────────────┘
 //! ```
 //!
 //! A relay is an XDP program. Its frames reach the director without a socket buffer, like frames from a NIC.

@@ -3,7 +3,7 @@
 //! ```text
 //!   clients ── router ─┬─ front ─┬─ director 1 ─┬─ back ─┬─ real servers 1 to 4
 //!   10.100/16          │ 10.1/24 └─ director 2 ─┘ 10.2/24│
-//!                      └─────────────────────────────────┘  for what the servers send from a virtual address
+//!                      └─────────────────────────────────┘  for packets that the servers send from a virtual address
 //! ```
 //!
 //! Each address `10.N.0.H` has the IPv6 counterpart `fd00:N::H`. The router's namespace also contains the two switches.

@@ -5,8 +5,8 @@
 //!
 //! ```text
 //!   Test: Simple ...          the test begins
-//!     Test basic UNMAP        what it does
-//!     [SKIPPED] Logical ...   it, or a step of it, was skipped
+//!     Test basic UNMAP        the test's description
+//!     [SKIPPED] Logical ...   the test, or one of its steps, was skipped
 //! passed    Send PRIN/...     or FAILED: the verdict, at the start of a line or right after the dots
 //! ```
 

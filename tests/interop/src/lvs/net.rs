@@ -1,7 +1,7 @@
 //! Network namespaces for a director, its clients and four real servers.
 //!
 //! ```text
-//!   client ─ 10.9.0 ─ director ─ 10.9.N ─ server N ─ 10.5.N ─▶ client, for replies that pass no director
+//!   client ─ 10.9.0 ─ director ─ 10.9.N ─ server N ─ 10.5.N ─▶ client, for replies that bypass the director
 //! ```
 //!
 //! Services have addresses in 10.6/16. Replies to clients in 10.8/16 go through the director, and replies to clients in 10.7/16

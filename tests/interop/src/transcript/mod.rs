@@ -1,10 +1,10 @@
 //! A script of valid and invalid tgtadm, tgt-admin and tgtimg calls, run with every combination of tools and daemon:
 //!
 //! ```text
-//!   stock tools, stock tgtd    what is right
-//!   ours,        ours          \
-//!   stock,       ours           > the same outputs and exit codes, but for the differences that the script lists
-//!   ours,        stock         /
+//!   stock tools, stock tgtd    the reference
+//!   Plinth,      Plinth        \
+//!   stock,       Plinth         > the same outputs and exit codes, except for the differences that the script lists
+//!   Plinth,      stock         /
 //! ```
 //!
 //! Each combination has its own directory, ports and socket. These are replaced with placeholders before outputs are compared, as

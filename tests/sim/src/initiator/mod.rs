@@ -2,7 +2,7 @@
 //! receives against RFC 7143 and against its own requests.
 //!
 //! ```text
-//!   Idle ── connect ──▶ Login ── final response ──▶ Up ── link over ──▶ Idle (what was in flight waits in limbo)
+//!   Idle ── connect ──▶ Login ── final response ──▶ Up ── link ends ──▶ Idle (commands in flight stay unresolved, in `limbo`)
 //!                                                    └── logout ──▶ Leaving ──▶ Idle
 //! ```
 //!

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   users ─▶ Host: Disk ─ Sessions ─▶ portals ─ Net ─▶ Node: Target ─ FaultDevices
-//!     └─ judged by Requests (data, buffers, exactly once) and Health (may this be an error?)
+//!     └─ checked by Requests (data, buffers, exactly-once completion) and Health (whether an error is allowed)
 //! ```
 //!
 //! The load comes in bursts and faults occur within them, because idle virtual time costs nothing. Then all faults end. All paths

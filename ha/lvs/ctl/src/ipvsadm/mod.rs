@@ -1,8 +1,8 @@
 //! `ipvsadm` 1.31, `ipvsadm-save` and `ipvsadm-restore`.
 //!
 //! ```text
-//!   line ─▶ words ─▶ options ─▶ order ─┬─ a change ─▶ batch ─▶ node daemon
-//!                                      └─ show ─▶ listing │ rules
+//!   line ─▶ tokens ─▶ options ─▶ Order ─┬─ a change ─▶ batch ─▶ node daemon
+//!                                       └─ show ─▶ listing │ rules
 //! ```
 
 mod listing;

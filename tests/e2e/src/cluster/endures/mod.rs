@@ -1,8 +1,8 @@
 //! Endurance tests of the HA target: repeated crashes and moves while an initiator holds a reservation and works on ext4.
 //!
 //! ```text
-//!   ours, or a stock kernel's ── registered, fio and files on ext4 ──▶ ┌ node 1 ┐
-//!   a stranger ── after each accident: the same disk, and no write ──▶ └ node 2 ┘
+//!   Plinth or stock kernel initiator ── registered; fio and files on ext4 ─────────▶ ┌ node 1 ┐
+//!   unregistered initiator ── after each fault: sees the same disk, cannot write ──▶ └ node 2 ┘
 //! ```
 
 mod kernel;

@@ -1,12 +1,12 @@
 //! Simulates nodes that take turns changing one volume group, and that activate each of its volumes on one node at a time.
 //!
 //! ```text
-//!   users: commands, activations, others (`commands`, `activation`, `others`)
-//!     │ lock, unlock                │ ask(Suspend), ask(Reload)         │ texts, data
+//!   clients: commands, activations, others (`commands`, `activation`, `others`)
+//!     │ lock, unlock                │ ask(Suspend), ask(Reload)         │ metadata texts, data
 //!     ▼                             ▼                                   ▼
-//!   ha_dlm::Dlm ─ frames, `line`   clvm_cluster::Everywhere ─ `engine`   the disks that all share, `disks`
-//!     ▲ News                        ▲ News                              ▲ refuses who is fenced
-//!   ha_node::Node, a group for each of the two
+//!   ha_dlm::Dlm ─ frames, `line`   clvm_cluster::Everywhere ─ `engine`   the shared disks, `disks`
+//!     ▲ News                        ▲ News                              ▲ rejects fenced nodes
+//!   ha_node::Node, with one group for each of the two state machines
 //! ```
 //!
 //! The state machines, the metadata texts and the writes of each commit come from production code. The simulator supplies the
